@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tarfile
 from hashlib import sha256
 from pathlib import Path
@@ -21,11 +22,11 @@ import pytest
 from edgecache import SyncClient
 
 from tests.system.nodes import Nodes, RunningNode, until
-from tests.system.released.record import FLAGS, MINE, call_cached_functions, describe_entries, digest, features
+from tests.system.released.record import FLAGS, MINE, ROOT, call_cached_functions, describe_entries, digest, features
 
-from .releases import ARCHIVES, RELEASES
+from .releases import ARCHIVES, RELEASES, VERSIONS, since
 
-WITH_WRITE_LOG = [release for release in RELEASES if release not in ("3417c24", "bdd5839")]
+WITH_WRITE_LOG = since("09a2fa1")
 
 
 @pytest.fixture
@@ -43,10 +44,24 @@ def start(nodes: Nodes, data: Path | None = None, cloud: Path | None = None) -> 
     return node
 
 
+@pytest.mark.smoke
+def test_every_earlier_release_in_the_changelog_is_recorded() -> None:
+    _, *headings = re.findall(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    undated = [re.sub(r"\d{4}-\d\d-\d\d", "DATE", heading) for heading in reversed(headings)]
+    assert undated == [f"{version} (DATE, {commit})" for commit, version in VERSIONS.items()]
+    assert {archive.name for archive in ARCHIVES.glob("*.tar.xz")} == {f"{commit}.tar.xz" for commit in RELEASES}
+
+
+@pytest.mark.smoke
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("tier", ["disk", "cloud"])
 def test_data_from_earlier_releases_opens_intact(release: str, tier: str, stored: Path, nodes: Nodes) -> None:
     node = start(nodes, data=stored / "data") if tier == "disk" else start(nodes, cloud=stored / "cloud")
+    if tier == "cloud" and release in since("0.3.0"):  # An invalidated version stays in the bucket for other sites.
+        with SyncClient(node.url) as cache:
+            assert cache.get(digest("outdated"), encoder="mine", version="1") is not None
+            assert cache.get(digest("int8"), **MINE) is not None
+            cache.invalidate("mine", "2")
     for path, expected in json.loads((stored / "expected.json").read_text()).items():
         response = node.get(path)
         actual = sha256(response.body).hexdigest() if response.status == 200 else None
