@@ -123,12 +123,13 @@ async def serve(
         on_ready(identity.data_dir, budget.disk_bytes)
         while not stop.is_set() and os.path.exists(directory.socket) and loop.time() - used_at < IDLE_S:  # noqa: ASYNC240
             await asyncio.sleep(POLL_S)
+            is_wanted = identity.data_dir is not None and await asyncio.to_thread(is_requested, identity.data_dir)
             if is_busy := bool(http.connections) or node.client_handler.has_clients:
                 used_at = loop.time()
-            if identity.data_dir is not None and is_requested(identity.data_dir):
+            if identity.data_dir is not None and is_wanted:
                 if not is_busy:
                     break  # Another machine takes over the directory.
-                dismiss_request(identity.data_dir)
+                await asyncio.to_thread(dismiss_request, identity.data_dir)
         server.close()
         with suppress(OSError):
             directory.socket.unlink()

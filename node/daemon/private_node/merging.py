@@ -67,9 +67,9 @@ class DirectoryMerger:
         await self._read_inbox(self._data_dir)
         state = self._node.order.clock, dict(self._node.versions.table.current())
         sent = {}
-        for directory in self._list_others():
+        for directory in await self._list_others():
             with suppress(OSError):  # The next call tries again.
-                recipient = directory, (directory / MARKER).stat().st_mtime_ns
+                recipient = directory, (await asyncio.to_thread((directory / MARKER).stat)).st_mtime_ns
                 previous = self._sent.get(recipient, (0, {}))
                 if previous != state:
                     for message in _list_deletions(self._node, after=previous[0]):
@@ -80,8 +80,8 @@ class DirectoryMerger:
     async def merge_free_directories(self) -> None:
         """Move the entries of each directory that no node is using into this node, and delete that directory."""
         now = asyncio.get_running_loop().time
-        for directory in self._list_others():
-            if now() < self._retry_at.get(directory, 0) or is_requested(directory):
+        for directory in await self._list_others():
+            if now() < self._retry_at.get(directory, 0) or await asyncio.to_thread(is_requested, directory):
                 continue
             if (lock := try_claim(directory)) is None:
                 continue
@@ -95,8 +95,9 @@ class DirectoryMerger:
             finally:
                 lock.release()
 
-    def _list_others(self) -> list[Path]:
-        return [each for each in list_shared_directories(self._data_dir.parent) if each != self._data_dir]
+    async def _list_others(self) -> list[Path]:
+        directories = await asyncio.to_thread(list_shared_directories, self._data_dir.parent)
+        return [each for each in directories if each != self._data_dir]
 
     async def _merge(self, directory: Path, source: Node) -> None:
         """Move the entries of `source` to this node. Safe to retry after an interruption."""
@@ -117,14 +118,18 @@ class DirectoryMerger:
             await source.stop()
 
     async def _read_inbox(self, directory: Path) -> None:
-        paths = sorted((directory / _INBOX).glob(f"*{_SUFFIX}"))
+        paths = await asyncio.to_thread(_list_inbox, directory)
         for path in paths:
-            message = load_small_file(path, MESSAGE_BYTES_MAX, msgspec.msgpack.Decoder(Deletions).decode)
+            message = await asyncio.to_thread(load_small_file, path, MESSAGE_BYTES_MAX, msgspec.msgpack.Decoder(Deletions).decode)
             _apply(message or Deletions(), self._node)
         if paths and await _save_deletions(self._node):
             for path in paths:
                 with suppress(OSError):
-                    path.unlink()
+                    await asyncio.to_thread(path.unlink)
+
+
+def _list_inbox(directory: Path) -> list[Path]:
+    return sorted((directory / _INBOX).glob(f"*{_SUFFIX}"))
 
 
 def _list_deletions(node: Node, *, after: int) -> list[Deletions]:

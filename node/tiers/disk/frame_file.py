@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import xxhash
 
@@ -18,10 +19,19 @@ _HEADER = struct.Struct("<IQ")
 _READ_AHEAD_BYTES = 256 * 1024
 
 
+class Frame(NamedTuple):
+    """A frame that has its place in a file."""
+
+    offset: int
+    data: bytes
+
+
 class FrameFile:
-    """Reads and appends frames. Every method blocks and may raise OSError."""
+    """Reads and appends frames. Every method but `reserve` blocks and may raise OSError."""
 
     def __init__(self, file: File) -> None:
+        self.error: OSError | None = None
+        """Why a write failed. The frames behind the gap cannot be read."""
         self._file = file
         self._end = 0
         self._checksum = 0
@@ -52,14 +62,32 @@ class FrameFile:
 
     def append(self, body: bytes) -> None:
         """Append one frame without syncing it. Raises `OSError` with EFBIG if it does not fit."""
+        self.write([self.reserve(body)])
+
+    def reserve(self, body: bytes) -> Frame:
+        """Return the next frame, for the caller to `write`. Raises `OSError` with EFBIG if it does not fit."""
         if frame_bytes(body) > self.free_bytes:
             raise OSError(errno.EFBIG, "the log is full")
         checksum = xxhash.xxh3_64_intdigest(body, self._checksum)
-        self._file.write([_HEADER.pack(len(body), checksum), body], self._end)
-        self._end, self._checksum = self._end + frame_bytes(body), checksum
+        frame = Frame(self._end, _HEADER.pack(len(body), checksum) + body)
+        self._end += len(frame.data)
+        self._checksum = checksum
+        return frame
+
+    def write(self, frames: Sequence[Frame]) -> None:
+        """Write consecutive frames without syncing them. Another thread may call `reserve` meanwhile."""
+        try:
+            self._file.write([b"".join([frame.data for frame in frames])], frames[0].offset)
+        except OSError as error:
+            self.error = OSError(*error.args)  # A traceback would keep the file open.
+            raise
 
     def sync(self) -> None:
         self._file.sync()
+
+    def close(self) -> None:
+        """Release the file now. Closing a deleted file frees its blocks, so that must not be left to the event loop."""
+        del self._file
 
 
 def frame_bytes(body: bytes) -> int:
