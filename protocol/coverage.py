@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 _NAMES_SHOWN_MAX = 5
 
 
-def describe_gaps(compared: int, unread: int, asked: int, answered: int) -> str:
+def describe_gaps(compared: int, unread: int, asked: int, answered: int, opening: Collection[str] = ()) -> str:
     """Return a warning for the counters of a partial search, or an empty string if it was complete."""
     gaps = []
-    if unread:
+    if opening:  # Such a member cannot count its unread images.
+        gaps.append(f"{describe_opening(opening)} (retry when edgecache status no longer says so)")
+    elif unread:
         gaps.append(
             f"compared with {compared:,} images, but {unread:,} are not indexed or could not be read in time "
             "(retry, and increase --memory if that number does not fall)"
@@ -18,6 +20,12 @@ def describe_gaps(compared: int, unread: int, asked: int, answered: int) -> str:
     if answered < asked:
         gaps.append(f"{answered} of {asked} other members responded")
     return f"the results may be incomplete: {'; '.join(gaps)}" if gaps else ""
+
+
+def describe_opening(members: Collection[str]) -> str:
+    if len(members) == 1:
+        return f"the disk of {_list_names(members)} is still opening"
+    return f"the disks of {_list_names(members)} are still opening"
 
 
 def describe_losses(lost: int) -> str:
@@ -32,7 +40,10 @@ def describe_unanswered(members: Iterable[str], remedy: str) -> str:
     """Return a warning for a listing that lacks the entries of `members`, or an empty string if there are none."""
     if not (names := sorted(members)):
         return ""
-    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
-    shown = ", ".join(names[:_NAMES_SHOWN_MAX])
-    warning = f"entries may be missing, because the storage of these members cannot be reached: {shown}{more}"
+    warning = f"entries may be missing, because the storage of these members cannot be reached: {_list_names(names)}"
     return f"{warning}. {remedy}" if remedy else warning
+
+
+def _list_names(names: Collection[str]) -> str:
+    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
+    return ", ".join(sorted(names)[:_NAMES_SHOWN_MAX]) + more

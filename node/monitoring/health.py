@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from ...protocol.labels import FILE_SHARE
 from ...protocol.messages import LOSS_REPORT_S
-from ...protocol.monitoring import LOAD_FAILED, TEXT_CHARS_MAX, Issue
+from ...protocol.monitoring import DISK_OPENING, LOAD_FAILED, TEXT_CHARS_MAX, Issue
 from ...protocol.phases import Phase
 from ..peers.inconclusive import list_names
 from ..peers.reachability import SWITCHED_OFF_REMEDY
@@ -153,6 +153,15 @@ class DiskHealth:
             remedy = "Increase --disk if the entries are too large for it. Otherwise, check the node's log."
             return make_issue("disk", "The disk stores nothing", cause, remedy)
         return None
+
+
+def check_opening_disk(*, is_readable: bool) -> Issue | None:
+    """Return an issue while the disk opens, because its entries would otherwise seem to be lost."""
+    if is_readable:
+        return None
+    cause = "its entries are not served, listed or searched until they are loaded and checked"
+    remedy = "Wait. A full scan of an SD card can take minutes, and a restart begins it again."
+    return make_issue("disk", "The disk is still opening", cause, remedy, DISK_OPENING)
 
 
 def check_switched_off_disk(entries: int) -> Issue | None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 class DiskState(Enum):
     OPENING = auto()
-    """The disk may hold deleted entries. It accepts writes, and reads wait or are inconclusive."""
+    """The disk may hold deleted entries. Durable puts wait, and reads wait or are inconclusive."""
     FAILED = auto()
     """Reads do not wait. They miss, because a retry may load unchecked entries at any moment."""
     OPEN = auto()

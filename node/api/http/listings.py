@@ -6,7 +6,7 @@ import math
 import secrets
 from typing import TYPE_CHECKING
 
-from ....protocol.coverage import describe_unanswered
+from ....protocol.coverage import describe_opening, describe_unanswered
 from ....protocol.links import is_pseudo_encoder
 from ....protocol.listing import PAGE_ENTRIES_MAX, Cursor
 from ....protocol.problems import ProblemCode
@@ -35,6 +35,9 @@ def find_unanswered(node: Backend, page: Page) -> tuple[list[str], str]:
     if not unanswered and (cause := node.reachability.miss_error()) is not None:
         unanswered = [f"the rest of the cluster ({cause})"]
     remedy = node.reachability.advise() if unanswered else ""
+    if page.opening:
+        names = [page.unanswered[member] for member in page.opening]
+        remedy = f"Retry later: {describe_opening(names)}. {remedy}".rstrip()
     if page.unanswered and not remedy:  # Only the member itself knows what is wrong with its disk.
         remedy = "If that persists, run: edgecache status"
     return unanswered, remedy

@@ -120,7 +120,9 @@ class DirectoryMerger:
     async def _read_inbox(self, directory: Path) -> None:
         paths = await asyncio.to_thread(_list_inbox, directory)
         for path in paths:
-            message = await asyncio.to_thread(load_small_file, path, MESSAGE_BYTES_MAX, msgspec.msgpack.Decoder(Deletions).decode)
+            message = await asyncio.to_thread(
+                load_small_file, path, MESSAGE_BYTES_MAX, msgspec.msgpack.Decoder(Deletions).decode
+            )
             _apply(message or Deletions(), self._node)
         if paths and await _save_deletions(self._node):
             for path in paths:
