@@ -1,6 +1,6 @@
 """Measures an encoder worker's memory during and after a burst of large photographs, and the time that they take.
 
-    python -m benchmarks.worker_memory [--threads N] [--count N]
+    python -m benchmarks.worker_memory [--threads N] [--count N] [--only TEXT] [--without-video]
 
 Each format gets a new worker with pooled `dinov2-small`. The files are generated once and kept.
 """
@@ -10,7 +10,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import io
+import os
+import tempfile
 import time
+from pathlib import Path
 
 import pillow_heif
 import psutil
@@ -22,11 +25,15 @@ from .jobs_indexing import SPEC
 from .report import Table, processor
 
 IDLE_S = 5
+TILED = {"quality": 50, "tile_size": 512, "enc_params": {"preset": "ultrafast"}}  # iPhones write such tiles.
 FILES = {
     "12-megapixel JPEG": (SIZE, "JPEG", {"quality": 92}),
     "24-megapixel progressive JPEG": ((5712, 4284), "JPEG", {"quality": 92, "progressive": True}),
     "12-megapixel PNG": (SIZE, "PNG", {"compress_level": 1}),
     "24-megapixel HEIC": ((5712, 4284), "HEIF", {"enc_params": {"preset": "ultrafast"}}),
+    "12-megapixel tiled HEIC": (SIZE, "HEIF", TILED),
+    "24-megapixel tiled HEIC": ((5712, 4284), "HEIF", TILED),
+    "48-megapixel tiled HEIC": ((8064, 6048), "HEIF", TILED),
 }
 
 
@@ -70,8 +77,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--threads", type=int, default=4)
     parser.add_argument("--count", type=int, default=4, help="images per thread")
+    parser.add_argument("--only", default="", help="measure the files whose names contain this text")
+    parser.add_argument("--without-video", action="store_true", help="hide PyAV from the worker")
     arguments = parser.parse_args()
-    rows = [[name, *asyncio.run(measure(read_photograph(name), arguments.threads, arguments.count))] for name in FILES]
+    rows = []
+    with tempfile.TemporaryDirectory() as modules:
+        if arguments.without_video:
+            Path(modules, "av.py").write_text("raise ImportError")
+            os.environ["PYTHONPATH"] = modules
+        for name in FILES:
+            if arguments.only in name:
+                rows.append([name, *asyncio.run(measure(read_photograph(name), arguments.threads, arguments.count))])
     headings = "Photographs", "MiB before", "Peak MiB", "Idle MiB", "ms each", "CPU ms each"
     print(Table(f"A worker with {arguments.threads} threads, on {processor()}", headings, rows).markdown())
 
