@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ...compat import StrEnum
+from ...protocol.errors import InvalidValue
 from .fault_table import FAULT_TABLE, Target
 from .fleet import Fleet
 from .history import Outage
@@ -277,7 +278,11 @@ class FaultInjector:
     async def retire(self, device: int) -> None:
         """Retire a device that has left, as its owner would."""
         node = self._fleet.running_nodes()[0]
-        await node.roster.retire(self._cluster.nodes[device].id)
+        try:
+            await node.roster.retire(self._cluster.nodes[device].id)
+        except InvalidValue:
+            if self._fleet.remembers_peers:  # Otherwise, a restart of all members has made them forget the device.
+                raise
         self.members.remove(device)
 
     @asynccontextmanager
