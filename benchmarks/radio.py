@@ -1,11 +1,17 @@
 """Measures six nodes with a cluster key on imitated links, beside redis-py and no cache. This needs root.
 
-    python -m benchmarks.radio [--jobs JOB ...] [--links LINK ...] [--bin DIR ...]
+    python -m benchmarks.radio [--jobs JOB ...] [--links LINK ...] [--tasks TASK ...] [--bin DIR ...]
 
 images    Random devices get 360 requests for 103 images, one at a time. The model sleeps for 150 ms.
 results   One device stores results of 3.4 MB.
 function  One device calls a cached function of 40 ms with new inputs, a second apart, and another repeats the calls.
-fleet     The network appears at once for 48 running nodes. This job runs only if it is named.
+client    A device without a node moves photographs and entries, beside curl. This job adds two slow uplinks.
+
+These jobs run only if they are named:
+
+fleet     The network appears at once for 48 running nodes.
+shared    A node without a model indexes ten photographs of 4 MB, which two other members encode.
+idle      Two nodes get no requests for two minutes.
 """
 
 from __future__ import annotations
@@ -23,7 +29,8 @@ from statistics import mean, median
 import numpy as np
 import redis
 
-from .radio_lab import BIN, CHANNELS, SUBNET, Channel, Lab, new_image, wait_until
+from .radio_client import HEADINGS, TASKS, measure_client, time_command, write_photographs
+from .radio_lab import BIN, CHANNELS, LINKS, SUBNET, Channel, Lab, new_image, wait_until
 from .radio_model import compute_features
 from .report import Table, processor, seconds
 
@@ -37,7 +44,9 @@ GAP_S = 0.05
 RESULT_SHAPE = 729, 1152
 RESULTS = 6
 SETTLE_S = 12.0  # A new ring takes effect, and hints are delivered, within this time.
-IDLE_BYTES_PER_S = 10_000
+IDLE_S = 120.0
+PHOTOGRAPHS = 10
+PHOTOGRAPH_BYTES = 4_000_000
 
 _FUNCTION_PROGRAM = """
 import json, sys, time
@@ -78,15 +87,6 @@ def _make_trace() -> Trace:
     return [(rng.randint(1, NODES), image) for image in images]
 
 
-def _wait_for_silence(lab: Lab) -> None:
-    def is_silent() -> bool:
-        before = lab.sent_bytes()
-        time.sleep(2)
-        return lab.sent_bytes() - before < 2 * IDLE_BYTES_PER_S
-
-    wait_until(is_silent)
-
-
 def _summarize(requests: Sequence[tuple[str | None, float]], encodes: int, holders: float, nbytes: int) -> list[str]:
     """Format the source and latency of each request, and the totals of their run."""
     latencies = [latency_s for _, latency_s in requests]
@@ -113,7 +113,7 @@ def _replay_on_nodes(lab: Lab, trace: Trace) -> list[str]:
         assert response.status in (200, 201), response
         requests.append((response.source, response.seconds))
         time.sleep(GAP_S)
-    _wait_for_silence(lab)
+    lab.wait_for_silence()
     holders = mean(map(lab.count_holders, {hashlib.sha256(image).hexdigest() for _, image in trace}))
     return _summarize(requests, lab.count_encodes() - encodes, holders, lab.sent_bytes() - nbytes)
 
@@ -177,7 +177,7 @@ def measure_results(channel: Channel, options: argparse.Namespace) -> Rows:
             response = lab.request(1, "PUT", path, file.getvalue(), headers).result()
             assert response.status in (200, 201), response
             latencies.append(response.seconds)
-            _wait_for_silence(lab)
+            lab.wait_for_silence()
         time.sleep(SETTLE_S)
         holders = mean(lab.count_holders(digest, "mine@1") for digest in digests)
         crossings = (lab.sent_bytes() - nbytes) / RESULTS / file.tell()
@@ -208,6 +208,29 @@ def measure_fleet(channel: Channel, options: argparse.Namespace) -> Rows:
         return [[outcome + seconds(time.monotonic() - started), f"{lab.sent_bytes() / 1e6:.0f} MB"]]
 
 
+def measure_shared(channel: Channel, options: argparse.Namespace) -> Rows:
+    with Lab(channel, 3, options.bin) as lab:
+        for device in 2, 3:
+            lab.start_node(device, encode_s=ENCODE_S, shape=SHAPE)
+        lab.wait_for_cluster(has_models=True)
+        lab.start_cluster(1)
+        time.sleep(SETTLE_S)
+        write_photographs(lab.directory / "folder", PHOTOGRAPHS, PHOTOGRAPH_BYTES)
+        encodes = lab.count_encodes()
+        run = time_command(lab, "edgecache put --label folder")
+        encodes = lab.count_encodes() - encodes
+    return [[run.result, str(encodes), seconds(run.elapsed_s), f"{run.sent_bytes / 1e6:.0f} MB"]]
+
+
+def measure_idle(channel: Channel, options: argparse.Namespace) -> Rows:
+    with Lab(channel, 2, options.bin) as lab:
+        lab.start_cluster(2)
+        time.sleep(SETTLE_S)
+        nbytes = lab.sent_bytes()
+        time.sleep(IDLE_S)
+        return [[f"{(lab.sent_bytes() - nbytes) * 86_400 / IDLE_S / 1e6:.0f} MB"]]
+
+
 JOBS = {
     "images": (
         measure_images,
@@ -216,20 +239,29 @@ JOBS = {
     "results": (measure_results, ["Holders", "Times on the air", "Put"]),
     "function": (measure_function, ["No cache", "Miss", "Repeated on another device", "Hits there"]),
     "fleet": (measure_fleet, ["All have met", "On the air"]),
+    "shared": (measure_shared, ["Result", "Encodes begun", "Time", "On the air"]),
+    "idle": (measure_idle, ["Per day, in both directions"]),
 }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=["images", "results", "function"])
-    parser.add_argument("--links", nargs="+", choices=CHANNELS, default=CHANNELS)
+    parser.add_argument(
+        "--jobs", nargs="+", choices=[*JOBS, "client"], default=["images", "results", "function", "client"]
+    )
+    parser.add_argument("--links", nargs="+", choices=LINKS)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS), help="parts of the client job")
     parser.add_argument("--bin", nargs="+", type=Path, default=[BIN], help="installations that the devices use in turn")
     parser.add_argument("--no-baselines", action="store_true", help="measure only edgecache")
     options = parser.parse_args()
     options.bin = [directory.absolute() for directory in options.bin]
     for job in options.jobs:
-        measure, headings = JOBS[job]
-        rows = [[link, *row] for link in options.links for row in measure(CHANNELS[link], options)]
+        if job == "client":
+            headings = HEADINGS
+            rows = measure_client(options.links or list(LINKS), options.tasks, options.bin)
+        else:
+            measure, headings = JOBS[job]
+            rows = [[link, *row] for link in options.links or CHANNELS for row in measure(LINKS[link], options)]
         print(Table(f"{job}, on {processor()}", ["Link", *headings], rows).markdown(), flush=True)
 
 

@@ -16,7 +16,6 @@ enum {
     DEVICES_MAX = 255,
     ETHERNET_HEADER_BYTES = 14,
     READS_MAX = 16,  /* Per device and turn. */
-    QUEUE_MS = 200,  /* Frames that would wait longer for the channel are dropped. */
     AWAKE_MS = 100,  /* A device that saves power dozes after this much silence. */
     BURST_MS = 2,    /* Frames that are sent together share their jitter. */
 };
@@ -34,12 +33,12 @@ typedef struct {
 } Device;
 
 static struct {
-    double delay, jitter, tail, loss, multicast_loss, mbit, hops, doze, mtu;
+    double delay, jitter, tail, loss, multicast_loss, mbit, hops, doze, mtu, queue, down_mbit;
 } channel;
 static Device devices[DEVICES_MAX + 1];
 static struct pollfd inputs[DEVICES_MAX + 1]; /* The first is standard input. */
 static int device_count;
-static double free_at;
+static double free_at[2]; /* The shared channel, and the downlink if there is one. */
 static long long sent_bytes;
 
 static double now(void) {
@@ -62,8 +61,10 @@ static void transmit(Device *sender, const unsigned char *data, int size) {
     double time = now();
     sender->active_at = time;
     sent_bytes += size;
-    if (free_at - time > QUEUE_MS) return;
-    free_at = fmax(free_at, time) + channel.hops * size * 8e-3 / channel.mbit;
+    int is_down = channel.down_mbit && sender != &devices[1];
+    if (free_at[is_down] - time > channel.queue) return;
+    double sent_at = fmax(free_at[is_down], time) + channel.hops * size * 8e-3 / (is_down ? channel.down_mbit : channel.mbit);
+    free_at[is_down] = sent_at;
     if (time - sender->jitter_at > BURST_MS) {
         sender->jitter_at = time;
         sender->jitter = channel.jitter * (2 * drand48() - 1) - channel.tail * log((1 - drand48()) * (1 - drand48()));
@@ -72,7 +73,7 @@ static void transmit(Device *sender, const unsigned char *data, int size) {
     double loss = is_multicast ? fmax(channel.loss, channel.multicast_loss) : channel.loss;
     for (int to = 1; to <= device_count; to++) {
         int is_addressed = is_multicast ? &devices[to] != sender : to == data[5];
-        if (is_addressed && drand48() >= loss) enqueue(&devices[to], data, size, free_at + channel.delay + sender->jitter);
+        if (is_addressed && drand48() >= loss) enqueue(&devices[to], data, size, sent_at + channel.delay + sender->jitter);
     }
 }
 
@@ -96,8 +97,8 @@ static void deliver(Device *device, int tap) {
 static void read_command(void) {
     char line[400] = {0};
     if (read(STDIN_FILENO, line, sizeof line - 1) <= 0) exit(0);
-    sscanf(line, "%lf %lf %lf %lf %lf %lf %lf %lf %lf", &channel.delay, &channel.jitter, &channel.tail, &channel.loss,
-           &channel.multicast_loss, &channel.mbit, &channel.hops, &channel.doze, &channel.mtu);
+    sscanf(line, "%lf %lf %lf %lf %lf %lf %lf %lf %lf %lf %lf", &channel.delay, &channel.jitter, &channel.tail, &channel.loss,
+           &channel.multicast_loss, &channel.mbit, &channel.hops, &channel.doze, &channel.mtu, &channel.queue, &channel.down_mbit);
     printf("%lld\n", sent_bytes);
     fflush(stdout);
 }

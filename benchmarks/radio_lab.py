@@ -13,6 +13,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import http.client
+import io
 import json
 import os
 import shutil
@@ -28,12 +29,15 @@ from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from PIL import Image
+
 _T = TypeVar("_T")
 
 SUBNET = "10.98.0"
 ENCODER = "sleeper@1"
 TIMEOUT_S = 120.0
 WARMUP_ENCODES = 4
+IDLE_BYTES_PER_S = 10_000
 BIN = Path(sys.executable).parent
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
@@ -57,6 +61,10 @@ class Channel:
     doze_ms: float = 0
     """With power saving, an idle device listens only this often."""
     mtu: int = 1500
+    queue_ms: float = 200
+    """Frames that would wait longer for the channel are dropped."""
+    down_mbit: float = 0
+    """If set, the first device has `mbit` to itself as an uplink, and the others send at this rate."""
 
 
 _HOME = Channel(delay_ms=3, jitter_ms=2, loss=0.005, mbit=50)
@@ -66,6 +74,10 @@ CHANNELS = {
     "power-saving": replace(_HOME, doze_ms=300),
     "bad": Channel(delay_ms=20, jitter_ms=15, loss=0.03, multicast_loss=0.3, mbit=10),
     "lte": Channel(delay_ms=20, jitter_ms=4, loss=0.001, mbit=20),
+}
+LINKS = CHANNELS | {
+    "lte-uplink": Channel(delay_ms=25, mbit=5, down_mbit=20, queue_ms=1000),
+    "dsl-uplink": Channel(delay_ms=12, mbit=1, down_mbit=16, queue_ms=1000),
 }
 
 
@@ -84,6 +96,13 @@ def new_image() -> bytes:
     return b"\xff\xd8\xff\xe0\0\x10JFIF\0\n" + os.urandom(30_000)
 
 
+def new_photograph(nbytes: int) -> bytes:
+    """Return a valid JPEG file that no node has seen, padded to `nbytes`."""
+    file = io.BytesIO()
+    Image.frombytes("RGB", (64, 48), os.urandom(64 * 48 * 3)).save(file, "JPEG")
+    return file.getvalue() + os.urandom(nbytes - file.tell())
+
+
 class Lab:
     """The devices 1 to `devices` on one channel. They take their commands from the directories `bins`, in turn."""
 
@@ -98,6 +117,7 @@ class Lab:
     def __enter__(self) -> Lab:
         try:
             self.directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="radio-")))
+            (self.directory / "home").mkdir(0o700)  # Beside a program, its `edgecache` folder would hide the package.
             shutil.copy(Path(__file__).with_name("radio_model.py"), self.directory)
             for device in self.devices:
                 self._add_device(device)
@@ -161,6 +181,14 @@ class Lab:
         """Return the size of all frames so far, including headers and retransmissions."""
         return self._command_air()
 
+    def wait_for_silence(self, period_s: float = 2.0) -> None:
+        def is_silent() -> bool:
+            before = self.sent_bytes()
+            time.sleep(period_s)
+            return self.sent_bytes() - before < period_s * IDLE_BYTES_PER_S
+
+        wait_until(is_silent)
+
     def _command_air(self, *parameters: float) -> int:
         assert self._air.stdout is not None
         print(" ".join(map(str, parameters)) + "\n", end="", file=self._air.stdin, flush=True)
@@ -174,7 +202,9 @@ class Lab:
 
     def start(self, device: int, *command: str, stdout: int | None = None, **variables: str) -> subprocess.Popen[str]:
         """Start a program on `device`. Its output goes to the file `logN` in `directory`."""
-        homes = dict.fromkeys(("HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME", "XDG_RUNTIME_DIR"), str(self.directory))
+        homes = dict.fromkeys(
+            ("HOME", "XDG_CACHE_HOME", "XDG_DATA_HOME", "XDG_RUNTIME_DIR"), str(self.directory / "home")
+        )
         path = f"{self._bins[(device - 1) % len(self._bins)]}:{os.environ['PATH']}"
         with (self.directory / f"log{device}").open("a") as log:
             return self._spawn(
@@ -218,8 +248,11 @@ class Lab:
         """Start nodes on the first `count` devices, and wait until they have met and timed their models."""
         for device in self.devices[:count]:
             self.start_node(device, *flags, encode_s=encode_s, shape=shape)
+        self.wait_for_cluster(has_models=encode_s > 0)
+
+    def wait_for_cluster(self, *, has_models: bool) -> None:
         assert wait_until(self.has_converged), "the nodes have not met"
-        for _ in range(WARMUP_ENCODES if encode_s else 0):
+        for _ in range(WARMUP_ENCODES if has_models else 0):
             calls = [self.request(device, "POST", "/v1/features?source=local", new_image()) for device in self.nodes]
             for call in calls:
                 assert call.result().status in (200, 201), call.result()
