@@ -11,6 +11,7 @@ from collections.abc import Callable
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
+from ....compat import aio
 from ....protocol.messages import Purpose
 from .windows import read_window, split_indexed
 
@@ -21,8 +22,10 @@ if TYPE_CHECKING:
     from ...tiers.tiered_store import TieredStore
     from ..peer_client import PeerClient
 
-# The replicas receive their windows concurrently. Together, these cross a link of 4 Mbit/s within the timeout.
-IN_FLIGHT_BYTES = 1024 * 1024
+IN_FLIGHT_BYTES = 1024 * 1024  # The replicas receive their windows concurrently.
+# A window that the deadline interrupts is lost, so windows start small and double only while they take less than this.
+WINDOW_S = 0.5
+FIRST_WINDOW_BYTES = 64 * 1024
 REPLICAS_IN_FLIGHT = 8
 BATCH_KEYS = 512
 QUERY_TIMEOUT_S = 2.0
@@ -44,16 +47,24 @@ class Handover:
         self._now = now
         # The members that are unresponsive or full, for indexed files (True) and for other entries.
         self._unusable: dict[bool, set[NodeId]] = {True: set(), False: set()}
+        self._window_bytes: dict[NodeId, int] = {}
         self._is_complete = store.disk_gate.is_readable
 
     async def run(self) -> bool:
         """Send the entries, memory before disk, and return whether other members now have all of them."""
+        try:
+            async with aio.timeout(self._deadline - self._now()):
+                return await self._place_all()
+        except TimeoutError:
+            return False
+
+    async def _place_all(self) -> bool:
         # The time may not suffice to ask about every key, so start with those that no member lists.
         placed: set[bytes] = set()
         for is_first_pass in True, False:
             keys = chain.from_iterable(self._store.scan_keys())
             while batch := list(islice(keys, BATCH_KEYS)):
-                if self._now() >= self._deadline or self._is_refused_everywhere():
+                if self._is_refused_everywhere():
                     return False
                 if is_first_pass:
                     batch = [key for key in batch if not self._peers.reported_holders(key)]
@@ -90,7 +101,7 @@ class Handover:
     async def _place(self, keys: list[bytes], is_indexed: bool) -> None:
         """Send each key to the first member on the ring that takes it."""
         tried: set[NodeId] = set()
-        while keys and self._now() < self._deadline:
+        while keys:
             shares: dict[NodeId, deque[bytes]] = defaultdict(deque)
             skipped = tried | self._unusable[is_indexed]
             if skipped.issuperset(self._ring.nodes):
@@ -107,20 +118,22 @@ class Handover:
             self._is_complete = False
 
     async def _send(
-        self, node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, window_bytes: int, is_indexed: bool
+        self, node: NodeId, waiting: deque[bytes], slots: asyncio.Semaphore, bytes_max: int, is_indexed: bool
     ) -> list[bytes]:
         """Send `node` the `waiting` keys until it is full, and return those that it has not taken."""
         rejected: list[bytes] = []
         while waiting and node not in self._unusable[is_indexed]:
             async with slots:
+                window_bytes = min(bytes_max, self._window_bytes.get(node, FIRST_WINDOW_BYTES))
                 window = await read_window(waiting, self._read, window_bytes)
                 if not window:
                     break
-                response, timeout_s = None, min(PUT_TIMEOUT_S, self._deadline - self._now())
-                if timeout_s > 0 and self._peers.is_healthy(node):
-                    response = await self._peers.put_many(
-                        node, window, 0.0, timeout_s, purpose=Purpose.HANDOVER, is_indexed=is_indexed
-                    )
+                started = self._now()
+                response = await self._peers.put_many(
+                    node, window, 0.0, PUT_TIMEOUT_S, purpose=Purpose.HANDOVER, is_indexed=is_indexed
+                )
+                if self._now() - started < WINDOW_S:
+                    self._window_bytes[node] = max(window_bytes, 2 * sum(payload.nbytes for payload in window))
             if response is None or response.is_full:
                 self._unusable[is_indexed].add(node)
                 self._unusable[False].add(node)

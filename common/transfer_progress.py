@@ -1,0 +1,75 @@
+"""Lets a timeout see the transfers that run below it, so that it limits silence instead of the total time.
+
+Transfers report to the `TransferProgress` in their context, which tasks inherit. The layers between a request and its
+sockets therefore pass nothing along.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import Any
+
+_current: ContextVar[TransferProgress | None] = ContextVar("transfer_progress", default=None)
+
+
+class TransferProgress:
+    """When the transfers of one piece of work last moved bytes, in event loop time."""
+
+    __slots__ = ("_recorded_at", "_sources")
+
+    def __init__(self) -> None:
+        self._recorded_at = -math.inf
+        self._sources: list[Callable[[], float]] = []
+
+    def last_at(self) -> float:
+        return max([self._recorded_at, *(source() for source in self._sources)])
+
+    def record(self, moved_at: float) -> None:
+        self._recorded_at = max(self._recorded_at, moved_at)
+
+    @contextmanager
+    def collect(self) -> Iterator[None]:
+        """Receive the reports of the enclosed block, and of the tasks that it starts."""
+        outer = _current.get()
+        _current.set(self)
+        try:
+            yield
+        finally:
+            _current.set(outer)
+
+    @contextmanager
+    def follow(self, last_at: Callable[[], float]) -> Iterator[None]:
+        """Count the progress that `last_at` returns while the enclosed block runs."""
+        self._sources.append(last_at)
+        try:
+            yield
+        finally:
+            self._sources.remove(last_at)
+            self.record(last_at())
+
+    async def wait(self, task: asyncio.Future[Any], silence_s: float) -> bool:
+        """Return True once `task` is done, or False once nothing has moved for `silence_s`."""
+        now = asyncio.get_running_loop().time
+        silent_since = now()
+        with follow_progress(self.last_at):
+            while True:
+                await asyncio.wait([task], timeout=silent_since + silence_s - now())
+                if task.done() or self.last_at() <= silent_since:
+                    return task.done()
+                silent_since = self.last_at()
+
+
+def report_progress() -> None:
+    """Tell the current work that bytes have just moved."""
+    if (progress := _current.get()) is not None:
+        progress.record(asyncio.get_running_loop().time())
+
+
+def follow_progress(last_at: Callable[[], float]) -> AbstractContextManager[None]:
+    """Call `TransferProgress.follow` for the current work, if there is any."""
+    progress = _current.get()
+    return nullcontext() if progress is None else progress.follow(last_at)
