@@ -28,8 +28,8 @@ RETRY_TIMEOUT_S = 2 * REQUEST_TIMEOUT_S
 # Concurrency limits. A directory call occupies one or more obstore threads, which persist and use 10 to 40 KB each. A
 # cloud call occupies a connection.
 DIRECTORY_CALLS_MAX, CALLS_MAX = 4, 64
-# The download chunk size. A broken connection loses less than one chunk.
-CHUNK_BYTES = 64 * 1024
+# The download chunk size. Only a whole chunk counts as progress, and 16 downloads may share 1 Mbit/s.
+CHUNK_BYTES = 16 * 1024
 
 Buffer = bytes | bytearray | memoryview
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from ...compat import aio
+from ..transfer_progress import report_progress
 from .base import Buffer, ObjectChanged, ObjectStore, ObjectStoreError, RequestRejected
 
 # A connection that delivers nothing for this long counts as broken. Wi-Fi and LTE handovers take one or two seconds.
@@ -43,6 +44,7 @@ async def download(
                 if chunk is None:
                     break
                 received += chunk
+                report_progress()
             if len(received) < expected:
                 raise ObjectStoreError(f"received only {len(received)} of {expected} bytes")
         except ObjectChanged as error:

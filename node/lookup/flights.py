@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...common.tasks import consume_exception
+from ...common.transfer_progress import TransferProgress, follow_progress
 from ...protocol.errors import EncoderOverloaded
 from .tickets import Callers
 
@@ -22,6 +23,7 @@ class _Flight(NamedTuple):
     task: asyncio.Task[FoundFeatures | None]
     request: Request
     callers: Callers
+    progress: TransferProgress
 
 
 class Flights:
@@ -54,7 +56,10 @@ class Flights:
         callers = Callers()
         if request.image is not None and not request.is_bulk:
             request.options = request.options._replace(ticket=request.options.ticket._replace(callers=callers))
-        flight = self._flights[identity] = _Flight(asyncio.ensure_future(self._load(request)), request, callers)
+        progress = TransferProgress()
+        with progress.collect():
+            task = asyncio.ensure_future(self._load(request))
+        flight = self._flights[identity] = _Flight(task, request, callers, progress)
         flight.task.add_done_callback(partial(self._finish, identity))
         return flight
 
@@ -62,7 +67,8 @@ class Flights:
         ticket = request.options.ticket
         flight.callers.join(ticket.needed_by)
         try:
-            return await asyncio.shield(flight.task)
+            with follow_progress(flight.progress.last_at):
+                return await asyncio.shield(flight.task)
         except asyncio.CancelledError:
             flight.callers.leave(ticket.needed_by)
             if request is flight.request and request.image is not None and ticket.memory is not None:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from ...common.transfer_progress import TransferProgress, follow_progress
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError
 from ...protocol.fences import Fence
@@ -83,17 +84,32 @@ class FeatureQuery:
 async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
     """Enforce the query's timeout on the enclosed block, and yield a function that restarts it.
 
-    Raises `RequestTimeout` when it expires.
+    Transfers with members and the cloud restart a default timeout. Raises `RequestTimeout` when it expires.
     """
+    loop = asyncio.get_running_loop()
+    progress = TransferProgress()
+    restarted_at = loop.time()
 
     def restart() -> None:
-        if not timeout.expired():
-            timeout.reschedule(asyncio.get_running_loop().time() + query.timeout_s)
+        nonlocal restarted_at
+        restarted_at = loop.time()
 
+    def check(since: float) -> None:
+        nonlocal timer
+        latest = restarted_at if query.has_timeout else max(restarted_at, progress.last_at())
+        if latest > since:
+            timer = loop.call_at(latest + query.timeout_s, check, latest)
+        else:
+            timeout.reschedule(loop.time())
+
+    timer = loop.call_later(query.timeout_s, check, restarted_at)
     try:
-        async with aio.timeout(query.timeout_s) as timeout:
-            yield restart
+        async with aio.timeout(None) as timeout:
+            with follow_progress(progress.last_at), progress.collect():
+                yield restart
     except TimeoutError:
         if not timeout.expired():
             raise
         raise RequestTimeout(f"the request timed out after {query.timeout_s * 1000:.0f} ms") from None
+    finally:
+        timer.cancel()

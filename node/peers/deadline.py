@@ -1,7 +1,7 @@
 """How long a lookup waits for unresponsive nodes. Gets, `has` and batches share this rule.
 
-A deadline limits silence, not work: a peer that is sending data is never abandoned (`protocol/connection.py`). Only the
-request's own timeout (`query.py`), or the time of the client's own model, interrupts a transfer.
+A deadline limits silence, not work: a peer that is sending data is never abandoned (`protocol/connection.py`). Only a
+timeout that the client chose (`query.py`), or the time of its own model, interrupts a transfer.
 """
 
 from __future__ import annotations

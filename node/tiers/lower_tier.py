@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from ...common.tasks import TaskSet
+from ...common.transfer_progress import TransferProgress
 from ...protocol import payload as payloads
 from ...protocol.errors import CorruptPayload
 from ...protocol.keys import DIGEST_BYTES
@@ -80,22 +81,27 @@ class LowerTier(Generic[_TierT]):
         self._is_servable = is_servable
         self._read_limit = asyncio.Semaphore(READS_MAX)
         self._reads: dict[bytes, asyncio.Task[Payload | None]] = {}
+        self._progress = TransferProgress()  # Reads wait for each other, so they share this.
         self._tasks: TaskSet[Payload | None] = TaskSet()
 
-    async def get(self, key: bytes, timeout_s: float, promote: Promote) -> Payload | None:
+    async def get(self, key: bytes, timeout_s: float, promote: Promote, *, is_total: bool = True) -> Payload | None:
         """Read and validate `key`, and return the result of `promote(payload, read latency in seconds)`.
 
         Concurrent callers share one read, which uses the first caller's `promote` and continues after a timeout.
-        Returns None on a miss, an error, a timeout or a full backlog.
+        Returns None on a miss, an error, a timeout or a full backlog. Unless `is_total`, `timeout_s` limits silence.
         """
         task = self._reads.get(key)
         if task is None:
             if len(self._tasks) >= READS_WAITING_MAX:
                 self.counters.shed += 1
                 return None
-            task = self._reads[key] = self._tasks.start(self._read(key, promote))
-        done, _ = await asyncio.wait({task}, timeout=timeout_s)
-        if not done:
+            with self._progress.collect():
+                task = self._reads[key] = self._tasks.start(self._read(key, promote))
+        if is_total:
+            await asyncio.wait({task}, timeout=timeout_s)
+        else:
+            await self._progress.wait(task, timeout_s)
+        if not task.done():
             self.counters.late += 1
             return None
         payload = None if task.cancelled() else task.result()

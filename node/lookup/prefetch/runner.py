@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from ....common.tasks import TaskSet
 from ...peers.peer_search import fetch_in_background
-from ...tiers.cloud_access import CLOUD_TIMEOUT_S
 from .forecasts import PrefetchPlanner
 
 if TYPE_CHECKING:
@@ -75,7 +74,7 @@ class PrefetchRunner:
         if payload is None:
             payload = await fetch_in_background(self._selector, key, store, self._now)
         if payload is None:
-            payload = await self._store.cloud.get(key, CLOUD_TIMEOUT_S)
+            payload = await self._store.cloud.get(key)
         return payload.nbytes if payload is not None else 0
 
     def set_capacity(self, memory_bytes: int) -> None:

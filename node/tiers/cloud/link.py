@@ -10,10 +10,11 @@ from typing import Any, TypeVar
 
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import ObjectStoreError, RequestRejected
+from ....common.transfer_progress import TransferProgress
 from ....compat import aio
 from .backend import READ_TIMEOUT_S, LibraryLoading, Operation
 
-# A slower read counts as a failure, because its caller has timed out. It continues for the next caller.
+# A read that is silent for this long counts as a failure, because its caller has given up. It continues for the next.
 SLOW_READ_S = 5.0
 # The minimum interval between warnings about a flapping cloud.
 LOG_INTERVAL_S = 60.0
@@ -69,13 +70,16 @@ class CloudLink:
         if not self.breaker.try_acquire(self._now()):
             request.close()
             raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
-        task = asyncio.ensure_future(request)
+        progress = TransferProgress()
+        with progress.collect():
+            task = asyncio.ensure_future(request)
         self._reads += 1
         try:
-            done, _ = await asyncio.wait({task}, timeout=SLOW_READ_S)
+            done = await progress.wait(task, SLOW_READ_S)
             if not done:
                 self.record_failure(TimeoutError(f"no response within {SLOW_READ_S:g} s"))
-            response = await aio.wait_for(task, READ_TIMEOUT_S - SLOW_READ_S)
+                await progress.wait(task, READ_TIMEOUT_S - SLOW_READ_S)
+            response = await aio.wait_for(task, 0)
         except LibraryLoading:  # A large library is no reason to pause reads.
             self.breaker.record_cancellation(self._now())
             raise

@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from ....common.network.peer_connection import dial
 from ....common.objectstore.base import ObjectStoreError
 from ....compat import aio
@@ -34,7 +36,7 @@ DIAL_TIMEOUT_S = 5.0
 # Time out before the tier does, so that a partial download is saved.
 GET_TIMEOUT_S = READ_TIMEOUT_S - DIAL_TIMEOUT_S
 # A router that has lost a connection's state drops its packets silently. Reconnect if nothing is received for this
-# long, plus the time needed for our own uploads.
+# long.
 IDLE_TIMEOUT_S = 5.0
 
 
@@ -50,11 +52,11 @@ class NodeBackend:
         """Prepare to connect to `address` with the handshake `hello`. `partials` keeps interrupted downloads."""
         self._network = network
         self._address = address
-        self._hello = hello
+        self._hello = replace(hello, capabilities=hello.capabilities | messages.RECEIPTS)
         self._partials = partials
         self._connection: PeerConnection | None = None
         self._dial_task: asyncio.Task[PeerConnection] | None = None
-        self._sending_bytes = 0
+        self._uploads = 0
 
     def is_known_present(self, key: bytes) -> bool:
         """Return False, because other nodes can change the contents at any time."""
@@ -120,7 +122,15 @@ class NodeBackend:
         if not must_replace and await self.has(key):
             return False
         request = messages.Put(round(age_s * 1000))
-        response = await self._request(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
+        connection = await self._ensure_connected()
+        self._uploads += 1
+        try:
+            response = await self._request(request, WRITE_TIMEOUT_S + len(data) / UPLINK_BYTES_PER_S, data)
+        except asyncio.CancelledError:  # The rest would still be sent, and could land after a later delete.
+            connection.protocol.abort("an upload was abandoned")
+            raise
+        finally:
+            self._uploads -= 1
         return self._parse_count(response) > 0
 
     async def remove(self, keys: Sequence[bytes]) -> int:
@@ -184,24 +194,24 @@ class NodeBackend:
         """
         connection = await self._ensure_connected()
         loop = asyncio.get_running_loop()
-        sent_at = loop.time()
+        idle_since = loop.time()
         nbytes = len(blob) if blob is not None else 0
-        self._sending_bytes += nbytes
         parts = (blob,) if blob is not None else ()
         task = asyncio.ensure_future(
             connection.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key))
         )
         try:
             while not task.done():
-                idle_timeout_s = IDLE_TIMEOUT_S + self._sending_bytes / UPLINK_BYTES_PER_S
-                idle_since = max(sent_at, connection.protocol.connection.last_received_at)
-                if (remaining_s := idle_since + idle_timeout_s - loop.time()) <= 0:
+                state = connection.protocol.connection
+                if self._uploads and not state.has_receipts:  # A cloud node before 0.6.0 is silent during an upload.
+                    idle_since = loop.time()
+                idle_since = max(idle_since, state.last_received_at)
+                if (remaining_s := idle_since + IDLE_TIMEOUT_S - loop.time()) <= 0:
                     connection.protocol.abort("idle timeout")
                     break
                 await asyncio.wait({task}, timeout=remaining_s)
             response = await task
         finally:
-            self._sending_bytes -= nbytes
             task.cancel()
         if response is None:
             raise ObjectStoreError(f"no response from the cloud node at {self._host_port}")
