@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from edgecache.common.stats import Stats
+from edgecache.common.transfer_progress import follow_progress
 from edgecache.node.lookup import delegation
 from edgecache.node.lookup.delegation import (
     ACCEPT_TIMEOUT_S,
@@ -116,6 +117,7 @@ class Worker:
         self.actual_s = offered_s if actual_s is None else actual_s
         self.outcomes, self.offer_delay_s, self.upload_s = list(outcomes), offer_delay_s, upload_s
         self.is_available = True
+        self.receives_until = -1.0
 
     stalled_s = 0.0
 
@@ -174,7 +176,8 @@ class Fleet:
         self.sent.append((node, self.elapsed_s))
         self.running += 1
         try:
-            await asyncio.sleep(worker.upload_s)
+            with follow_progress(lambda: min(self._clock(), self._began + worker.receives_until)):
+                await asyncio.sleep(worker.upload_s)
             on_uploaded()
             await asyncio.sleep(worker.actual_s)
         finally:
@@ -277,6 +280,23 @@ async def test_slow_member_gets_the_image_if_there_is_no_other(is_bulk):
     fleet = Fleet(a=Worker(0.1, offer_delay_s=1.5))
     fleet.workers["a"].is_available = False
     assert (await fleet.request(is_bulk=is_bulk)).node == "a"
+
+
+@in_virtual_time
+async def test_late_offer_does_not_fail_the_images_that_have_waited_for_their_turn():
+    fleet = Fleet(a=Worker(0.1, offer_delay_s=1.5, upload_s=ACCEPT_TIMEOUT_S + 5))
+    assert [found.node for found in await fleet.run_job(3, nbytes=100_000)] == ["a"] * 3
+
+
+@in_virtual_time
+async def test_member_without_offers_is_replaced_only_once_it_stops_receiving():
+    fleet = Fleet(a=Worker(0.1, upload_s=HANGS_S), b=Worker(0.2))
+    fleet.workers["a"].receives_until = 30
+    request = asyncio.ensure_future(fleet.request(nbytes=100_000))
+    await asyncio.sleep(1)
+    fleet.workers["a"].offer_delay_s = HANGS_S
+    await request
+    assert fleet.sent == [*at(a=0), ("b", pytest.approx(30 + SILENCE_MAX_S, abs=0.5))]
 
 
 @in_virtual_time
