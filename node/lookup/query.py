@@ -66,8 +66,8 @@ class FeatureQuery:
 
     @property
     def has_timeout(self) -> bool:
-        """Whether the client chose the timeout."""
-        return self.timeout_s != TIMEOUT_S
+        """Whether the client chose the timeout, even if it equals the default."""
+        return self.timeout_s is not TIMEOUT_S
 
     def storage_digest(self, digest: bytes) -> bytes:
         """Return the digest under which an image is stored, which differs from `digest` inside a namespace."""
@@ -89,6 +89,7 @@ async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
     loop = asyncio.get_running_loop()
     progress = TransferProgress()
     restarted_at = loop.time()
+    timer: asyncio.Handle
 
     def restart() -> None:
         nonlocal restarted_at

@@ -73,7 +73,7 @@ async def test_download_from_the_cloud_outlasts_the_default_timeout(monkeypatch)
 
 @pytest.mark.parametrize(
     ("query", "pause_s", "error"),
-    [(FeatureQuery(timeout_s=20), 2, RequestTimeout), (FeatureQuery(), 1000, InconclusiveMiss)],
+    [(FeatureQuery(timeout_s=round(TIMEOUT_S)), 2, RequestTimeout), (FeatureQuery(), 1000, InconclusiveMiss)],
 )
 @in_virtual_time
 async def test_chosen_timeout_or_silence_ends_a_download_from_the_cloud(monkeypatch, query, pause_s, error):
