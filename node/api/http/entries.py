@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import msgspec
 from aiohttp import hdrs, web
 
-from ....compat import aio
 from ....protocol.errors import InvalidValue
 from ....protocol.fences import parse_stamp
 from ....protocol.function_encoders import belongs_to_version, function_encoder
@@ -29,11 +28,12 @@ from ....protocol.listing import (
 )
 from ...lookup.query import FeatureQuery, deadline
 from ...validity.versions.errors import UnknownEncoder
-from .bodies import GENERIC_TYPES, content_type, defer_continue, transfer_timeout_s
+from .bodies import GENERIC_TYPES, content_type, defer_continue
 from .listings import find_listable_encoders, find_unanswered
 from .problems import Problem
 from .query import parse_bool, parse_positive_int, parse_query
 from .responses import json_response, negotiate_media_type
+from .transfers import send_body, upload_deadline
 
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
@@ -131,7 +131,7 @@ class EntriesApi:
             raise InvalidValue("exported: missing; pass the stamp of the listing's first page")
         exported = parse_stamp(request.query["exported"], "exported")
         overwrite = parse_bool("overwrite", request.query.get("overwrite", "false"))
-        async with deadline(query), self._bodies.read(request) as body:
+        async with upload_deadline(query) as on_progress, self._bodies.read(request, on_progress=on_progress) as body:
             self._node.writes.check_fence(query.fence)
             result = await self._node.imports.store(body, max(1, exported), overwrite=overwrite, fence=query.fence)
         return json_response(result)
@@ -154,11 +154,5 @@ def _matches(encoder: EncoderIdentity, query: FeatureQuery) -> bool:
 async def _send(request: web.Request, body: bytes) -> web.StreamResponse:
     response = web.StreamResponse(headers={hdrs.CONTENT_TYPE: ListingMediaType.FRAMES})
     response.content_length = len(body)
-    await response.prepare(request)
-    try:
-        async with aio.timeout(transfer_timeout_s(len(body))):
-            await response.write(body)
-    except TimeoutError:  # A client that stops reading must not keep its reservation.
-        if request.transport is not None:
-            request.transport.abort()
+    await send_body(request, response, [body])
     return response

@@ -111,7 +111,7 @@ async def test_exhausted_body_budget_returns_429_with_retry_after(
 
 
 async def test_a_body_that_does_not_arrive_is_408(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edgecache.node.api.http.bodies.BODY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("edgecache.node.api.http.transfers.BODY_TIMEOUT_S", 0.01)
     request = b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\nx"
     assert (await raw(client, request)).startswith(b"HTTP/1.1 408 ")
 

@@ -172,5 +172,5 @@ async def test_streams_wait_to_grow_and_return_their_memory(sizes_mib, busy_s, s
 @in_virtual_time
 async def test_waiting_for_memory_does_not_count_as_a_slow_upload():
     bodies = BodyReader(64 * MIB, 16 * MIB)
-    assert await asyncio.gather(hold(bodies, 16, 19), stream(bodies, 2, pause_s=25)) == [None, 200]
-    assert await stream(bodies, 3, pause_s=25) == 408
+    assert await asyncio.gather(hold(bodies, 16, 19), stream(bodies, 2, pause_s=55)) == [None, 200]
+    assert await stream(bodies, 3, pause_s=61) == 408

@@ -1,0 +1,126 @@
+"""Tests for bodies that arrive slowly, or after their fence has expired."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+from edgecache.compat import aio
+from edgecache.node.api.http import kept_bodies
+from edgecache.node.api.http.bodies import BodyReader
+from edgecache.node.api.http.problems import Problem
+from edgecache.node.api.http.request_memory import MIB
+from edgecache.node.api.http.transfers import upload_deadline
+from edgecache.node.lookup.query import FeatureQuery, RequestTimeout
+from edgecache.protocol.fences import FenceExpired
+from edgecache.protocol.http import FENCE_HEADER, TICKET_HEADER, UPLOAD_HEADER
+from edgecache.protocol.payload import STAMP_MAX
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import ARRAY, MINE, PHOTO, URL, npy, raw
+
+
+def arriving(chunks, pause_s=0.0, options=""):
+    async def iterate():
+        for chunk in chunks:
+            await asyncio.sleep(pause_s)
+            yield chunk
+
+    content = SimpleNamespace(iter_any=iterate)
+    headers = {UPLOAD_HEADER: options}
+    return SimpleNamespace(content_length=sum(map(len, chunks)), headers=headers, content=content, path_qs="/")
+
+
+async def upload(bodies, request, make_bulk_room=None, **query):
+    async with (
+        upload_deadline(FeatureQuery(**query)) as on_progress,
+        bodies.read(request, on_progress=on_progress, make_bulk_room=make_bulk_room) as body,
+    ):
+        return len(body)
+
+
+async def has_room(bodies, size):
+    try:
+        async with aio.timeout(0.1), bodies.reserve(size):
+            return True
+    except TimeoutError:
+        return False
+
+
+@in_virtual_time
+async def test_slow_body_outlasts_the_default_timeout_but_not_a_chosen_one():
+    chunks = [bytes(30_000)] * 300
+    assert await upload(BodyReader(), arriving(chunks, 1)) == 9_000_000
+    with pytest.raises(RequestTimeout):
+        await upload(BodyReader(), arriving(chunks, 1), timeout_s=200)
+
+
+@pytest.mark.parametrize(("first", "others", "pause_s"), [(MIB, MIB, 61), (500, 500, 1), (40 * MIB, 3000, 1)])
+@in_virtual_time
+async def test_silence_or_a_trickle_ends_a_body_and_frees_its_memory(first, others, pause_s):
+    bodies = BodyReader(256 * MIB, 64 * MIB)
+    with pytest.raises(Problem, match="stalled"):
+        await upload(bodies, arriving([bytes(first), *[bytes(others)] * 100], pause_s))
+    assert await has_room(bodies, 64 * MIB)
+
+
+@pytest.mark.parametrize("make_bulk_room", [None, AsyncMock()], ids=["interactive", "bulk"])
+@in_virtual_time
+async def test_slow_body_reserves_little_more_than_has_arrived(make_bulk_room):
+    bodies = BodyReader(64 * MIB, 16 * MIB)
+    bodies.resize_bulk_budget(0)
+    slow = asyncio.ensure_future(upload(bodies, arriving([bytes(MIB // 8)] * 120, 1), make_bulk_room))
+    await asyncio.sleep(8.5)
+    assert await has_room(bodies, 14 * MIB)
+    assert await aio.wait_for(upload(bodies, arriving([bytes(6 * MIB)]), make_bulk_room), 0.1)
+    await asyncio.sleep(60)
+    assert not await has_room(bodies, 8 * MIB)
+    assert await slow == 15 * MIB
+    assert await aio.wait_for(upload(bodies, arriving([bytes(16 * MIB)]), make_bulk_room), 0.1)
+
+
+@in_virtual_time
+async def test_faster_bodies_that_do_not_fit_together_take_turns():
+    bodies = BodyReader(64 * MIB, 16 * MIB)
+    uploads = [upload(bodies, arriving([bytes(MIB)] * 14, 0.5)) for _ in range(3)]
+    assert await asyncio.gather(*uploads) == [14 * MIB] * 3
+
+
+@in_virtual_time
+async def test_kept_bodies_hold_memory_until_they_expire_or_are_too_many(monkeypatch):
+    monkeypatch.setattr(kept_bodies, "KEPT_BODIES_MAX", 2)
+    bodies = BodyReader(64 * MIB, 16 * MIB)
+    for _ in range(3):
+        with pytest.raises(Problem):
+            async with bodies.read(arriving([bytes(4 * MIB)], options="keep")):
+                raise FenceExpired
+    assert await has_room(bodies, 8 * MIB)
+    assert not await has_room(bodies, 9 * MIB)
+    await asyncio.sleep(kept_bodies.KEEP_S)
+    assert await has_room(bodies, 16 * MIB)
+
+
+async def test_late_body_takes_effect_only_when_confirmed_with_a_valid_fence(client):
+    async def put(body, options, ceiling, url=URL):
+        headers = {UPLOAD_HEADER: options, FENCE_HEADER: f"1 0 {ceiling}"}
+        response = await client.put(url, params=MINE, data=body, headers=headers)
+        return response.status, response.headers.get(TICKET_HEADER, "").encode()
+
+    assert await put(npy(ARRAY), "", 1) == (412, b"")
+    _, ticket = await put(npy(ARRAY), "keep", 1)
+    status, ticket = await put(ticket, "keep, confirm", 1)
+    assert status == 412
+    assert await put(ticket, "confirm", STAMP_MAX, "/v1/features/" + "0" * 64) == (412, b"")
+    assert await put(b"\xff", "confirm", STAMP_MAX) == (412, b"")
+    assert await put(ticket + b"0", "confirm", STAMP_MAX) == (413, b"")
+    assert (await client.get(URL, params=MINE)).status == 404
+    assert await put(ticket, "confirm", STAMP_MAX) == (201, b"")
+    assert (await client.get(URL, params=MINE)).status == 200
+    assert await put(ticket, "confirm", STAMP_MAX) == (412, b"")
+
+
+@pytest.mark.parametrize(("options", "status"), [(b"keep-alive", b"200"), (b"keep-alive, edgecache-receipts", b"102")])
+async def test_only_a_client_that_asks_gets_receipts(client, options, status):
+    head = b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nEdgeCache-Priority: bulk\r\n"
+    request = head + b"Connection: %b\r\nContent-Length: %d\r\n\r\n%b" % (options, len(PHOTO), PHOTO)
+    assert (await raw(client, request)).startswith(b"HTTP/1.1 " + status)
