@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -22,8 +22,9 @@ from ..compat import aio
 from ..protocol.notes import EMPTY_NOTE
 from .errors import NoNodeAnswers
 from .execution import Executor, InlineExecutor, TimeSlice
-from .puts import PutRequest
+from .puts import PutBatch, PutRequest
 from .requests import GetRequest
+from .transports.progress import NEVER, Expiry
 from .transports.watchdog import NodeHung
 
 if TYPE_CHECKING:
@@ -39,8 +40,10 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-# A node responds when a request's budget ends. The response then has this long to arrive.
+# A node responds when a request's budget ends. The response then has this long to begin.
 RESPONSE_GRACE_S = 0.25
+# One that has begun gets at least this much longer. Giving up closes the connection, so TCP would never gain speed.
+ARRIVAL_MIN_S = 1.0
 
 
 class RequestPipeline:
@@ -74,7 +77,7 @@ class RequestPipeline:
             if memory is None or not await offload_if_large(
                 request.estimate_read_bytes(memory), request.read_memory, memory
             ):
-                await _until(_expiry(request), partial(self._send, request, transport))
+                await self._until(_expiry(request), partial(self._send, request, transport))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise
@@ -104,9 +107,33 @@ class RequestPipeline:
         await request.send_http(self._http)
 
     async def _send_elsewhere(self, request: Request[Any], hung: SocketTransport) -> None:
-        """Repeat a put on another node, because on the `hung` one its original could overtake it."""
-        with self._http.excluding(hung.url):
+        """Repeat `request` on another node. A put never returns to the `hung` one, where its original could win."""
+        self._http.record_hang(hung.url)
+        with self._http.nodes.excluding(hung.url) if isinstance(request, PutRequest | PutBatch) else nullcontext():
             await request.send_http(self._http)
+
+    async def _until(self, expiry: Expiry, send: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Await `send()`. Once `expiry` has passed, cancel it and raise `NoNodeAnswers`."""
+        if expiry is NEVER:
+            return await send()
+        loop = asyncio.get_running_loop()
+
+        def check() -> None:
+            transport = self._http.current_node.socket
+            is_arriving = self._http.traffic.is_downloading or (transport is not None and transport.is_downloading)
+            if not is_arriving:
+                waiting.reschedule(0)
+            elif expiry.while_arriving_at < math.inf:
+                waiting.reschedule(loop.time() + expiry.while_arriving_at - time.monotonic())
+
+        timer = loop.call_later(expiry.at - time.monotonic(), check)
+        try:
+            async with aio.timeout(None) as waiting:
+                return await send()
+        except TimeoutError:
+            raise NoNodeAnswers("no node responded before the features could have been computed") from None
+        finally:
+            timer.cancel()
 
     def run_blocking(
         self, request: Request[_T], run_on_loop: Callable[[Coroutine[Any, Any, None]], None], strict: bool = False
@@ -120,17 +147,17 @@ class RequestPipeline:
                 memory = transport.memory  # Read it once: another thread clears it when the node exits.
                 if memory is not None and request.read_memory(memory):
                     return request.result
-            expires_at = _expiry(request)
+            expiry = _expiry(request)
             if transport is not None:
                 self._http.current_node.refresh_if_due()
                 try:
                     for message, blob, handle in request.socket_exchanges(transport):
-                        if handle(transport, transport.send_blocking(message, blob, expires_at)):
+                        if handle(transport, transport.send_blocking(message, blob, expiry)):
                             return request.result
                 except NodeHung:
-                    run_on_loop(_until(expires_at, partial(self._send_elsewhere, request, transport)))
+                    run_on_loop(self._until(expiry, partial(self._send_elsewhere, request, transport)))
                     return request.result
-            run_on_loop(_until(expires_at, partial(request.send_http, self._http)))
+            run_on_loop(self._until(expiry, partial(request.send_http, self._http)))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise
@@ -161,16 +188,15 @@ class RequestPipeline:
         await self.run(request, strict=True)
 
 
-def _expiry(request: Request[Any]) -> float:
-    """Return the monotonic time at which to stop waiting for a request that is sent now."""
-    return math.inf if request.budget_s is None else time.monotonic() + request.budget_s + RESPONSE_GRACE_S
+def _expiry(request: Request[Any]) -> Expiry:
+    """Return when to stop waiting for a request that is sent now.
 
-
-async def _until(expires_at: float, send: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Await `send()`. At `expires_at`, cancel it and raise `NoNodeAnswers`."""
-    if expires_at == math.inf:
-        return await send()
-    with suppress(TimeoutError):
-        async with aio.timeout(expires_at - time.monotonic()):
-            return await send()
-    raise NoNodeAnswers("no node responded before the features could have been computed")
+    The budget is half of the model's time, and a response that is arriving gets the other half too. Until the model
+    has been timed, nothing suggests that it would be faster, so such a response may finish.
+    """
+    if request.budget_s is None:
+        return NEVER
+    expires_at = time.monotonic() + request.budget_s + RESPONSE_GRACE_S
+    if not request.knows_model_time:
+        return Expiry(expires_at)
+    return Expiry(expires_at, expires_at + max(request.budget_s, ARRIVAL_MIN_S))

@@ -13,6 +13,7 @@ from typing import Final
 
 from ...common.variables import PREFIX
 from .. import environment
+from ..defaults import DefaultTimeout
 from ..greenlets import ProcessLock
 from ..sync import SyncClient
 
@@ -40,7 +41,8 @@ def get_shared_client(
         InvalidValue: If `SyncClient` rejects the configuration.
     """
     files = cluster_key, os.environ.get(environment.CLUSTER_KEY), os.environ.get(environment.NAMESPACE)
-    key = url, timeout_s, token, namespace, *files, *map(_read_secrets, files), *map(os.environ.get, _VARIABLES)
+    timeout = timeout_s, isinstance(timeout_s, DefaultTimeout)
+    key = url, timeout, token, namespace, *files, *map(_read_secrets, files), *map(os.environ.get, _VARIABLES)
     with _lock.get():
         client = _clients.pop(key, None)
         if client is None:

@@ -32,18 +32,28 @@ class NodeQueries:
         self._sender = sender
         self._nodes = nodes
 
-    async def check_health(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool:
+    async def check_health(self, url: str, timeout_s: float) -> bool:
         """Return whether a live node responds to /healthz at `url`. A timeout temporarily marks the node as down."""
-        loop, timeout_s = asyncio.get_running_loop(), min(self._sender.connect_timeout_s, timeout_s)
+        timeout_s = min(self._sender.connect_timeout_s, timeout_s)
+        is_alive = await self.probe(url, timeout_s)
+        if is_alive is None:
+            self._nodes.record_hang(url, asyncio.get_running_loop().time(), timeout_s)
+        return bool(is_alive)
+
+    async def probe(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool | None:
+        """Return whether a live node responds to /healthz at `url`, or None after a timeout."""
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
+        target = URL(f"{url}/healthz")
         try:
-            response = await self._sender.send("GET", URL(f"{url}/healthz"), {}, None, timeout_s, _HEALTH_BYTES_MAX)
+            response = await self._sender.send(
+                "GET", target, {}, None, timeout_s, _HEALTH_BYTES_MAX, waits_to_connect=True
+            )
             return bool(response.json()["status"] == "alive")
         except aio.TIMEOUT_ERRORS:
             if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
-                return await self.check_health(url, timeout_s, is_retry=True)
-            self._nodes.record_hang(url, loop.time(), timeout_s)
-            return False
+                return await self.probe(url, min(self._sender.connect_timeout_s, timeout_s), is_retry=True)
+            return None
         except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
             return False
 
@@ -62,11 +72,16 @@ class NodeQueries:
         # Discovery calls this while requests hold the shared slots.
         slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         timeout_s = self._sender.connect_timeout_s
+        if len(urls) == 1:  # The only node gets time for a second SYN.
+            timeout_s *= 2
 
         async def fetch(url: str) -> _T:
             target = URL(f"{url}{path}", encoded=True)
             async with slots:
-                return parse(await self._sender.send("GET", target, {}, None, timeout_s, CLUSTER_BYTES_MAX))
+                sending = self._sender.send(
+                    "GET", target, {}, None, timeout_s, CLUSTER_BYTES_MAX, waits_to_connect=True
+                )
+                return parse(await sending)
 
         results = await asyncio.gather(*map(fetch, urls), return_exceptions=True)
         for result in results:

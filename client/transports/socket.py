@@ -13,7 +13,7 @@ import random
 import secrets
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
@@ -38,14 +38,15 @@ from ...protocol.frames import (
     allocate_uninitialized,
     split_whole_message,
 )
-from ..defaults import DEFAULT_TIMEOUT_S
+from ..defaults import DEFAULT_TIMEOUT_S, DefaultTimeout
 from ..errors import NoNodeAnswers
 from . import shared_memory
 from .buffer_pool import create_scheduler
 from .payload_decoder import PayloadDecoder, SocketResponse
+from .progress import NEVER, Expiry, Traffic
 from .shared_memory import SharedMemoryTransport
-from .urls import parse_membership
-from .watchdog import PROBE, NodeHung, RequestExpired, Watchdog, check_interval_s
+from .urls import is_loopback_url, parse_membership
+from .watchdog import PROBE, NodeHung, RequestExpired, ResponseStalled, Watchdog, check_interval_s
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
@@ -53,6 +54,9 @@ if TYPE_CHECKING:
     from ..models import RequestOptions
 
 WAITING_REQUESTS_MAX = 32  # Further async lookups and puts queue in the client.
+# The puts in flight to another device cross even 0.25 Mbit/s within their fences. Others use HTTP, which has receipts
+# and on which the node keeps a late body.
+REMOTE_PUT_BYTES_MAX = 32 * 1024
 OPEN_TIMEOUT_S = 2.0
 IDLE_TIMEOUT_S = 60.0  # The node may have closed a connection that was idle for longer.
 IDLE_CONNECTIONS_MAX = 8  # Each thread with a request in flight needs its own connection.
@@ -118,14 +122,21 @@ class BlockingConnection:
         sockets: ClientDialer,
         receive_into: Callable[[int], memoryview] = allocate_uninitialized,
         timeout_s: float = DEFAULT_TIMEOUT_S,
+        is_congested: Callable[[], bool] = bool,
+        on_download: Callable[[], None] = lambda: None,
     ) -> None:
         """Connect to `address` and complete the handshake. `receive_into` allocates buffers for response payloads.
+
+        `is_congested` tells whether the client's other transfers fill the link. `on_download` is called whenever a
+        part of a response arrives.
 
         Raises:
             OSError: If the connection fails or times out.
             RemoteProtocolError: If the handshake fails or a different node responds.
         """
         self._timeout_s = timeout_s
+        self._is_congested = is_congested
+        self._on_download = on_download
         self._socket = sockets.connect_blocking(address, check_interval_s(timeout_s))
         try:
             self._wait_readable = system.make_read_waiter(self._socket, check_interval_s(timeout_s))
@@ -152,14 +163,14 @@ class BlockingConnection:
         request: messages.Message,
         blob: Sequence[Buffer] = (),
         is_canceled: Callable[[], bool] = bool,
-        expires_at: float = math.inf,
+        expiry: Expiry = NEVER,
     ) -> SocketResponse:
         """Send `request` and wait for its response while the node answers probes. Close the connection after an error.
 
         Raises:
             OSError: If the connection fails, the node hangs or `is_canceled` returns True.
             RemoteProtocolError: If the node violates the protocol.
-            RequestExpired: If the timeout or the monotonic time `expires_at` passes.
+            RequestExpired: If the timeout or `expiry` passes.
         """
         size, count = sum(map(len, blob)), None
         stream: int | None = _DIRECT_STREAM
@@ -174,7 +185,7 @@ class BlockingConnection:
             if (response := _parse_whole_response(buffer, count)) is not None:
                 return response
             self._connection.expect_response(_DIRECT_STREAM)
-        return self._await_response(request, stream, count, is_canceled, expires_at)
+        return self._await_response(request, stream, count, is_canceled, expiry)
 
     def _await_response(
         self,
@@ -182,7 +193,7 @@ class BlockingConnection:
         stream: int | None,
         count: int | None,
         is_canceled: Callable[[], bool],
-        expires_at: float,
+        expiry: Expiry,
     ) -> SocketResponse:
         """Read until the response on `stream` is complete. `count` is the result of a first `_read`, if any."""
         watchdog, has_received = None, False
@@ -193,14 +204,19 @@ class BlockingConnection:
                     if isinstance(event, ResponseReceived) and event.stream == stream:
                         assert event.response is not None  # The request has no deadline, so it cannot expire.
                         return event.response, event.blob
+                self._on_download()
             elif is_canceled():
                 raise ConnectionAbortedError
             else:
-                watchdog = watchdog or Watchdog(request, self._timeout_s)
-                watchdog.check(has_received)
+                watchdog = watchdog or Watchdog(
+                    request, self._timeout_s, is_total=not isinstance(self._timeout_s, DefaultTimeout)
+                )
+                watchdog.check(
+                    has_received, is_downloading=self._connection.is_downloading, is_congested=self._is_congested()
+                )
                 self._connection.send_request(PROBE, math.inf)
                 self._flush()
-            if time.monotonic() >= expires_at:
+            if expiry.has_passed(time.monotonic(), self._connection.is_downloading):
                 raise RequestExpired
             has_received = count > 0
             count = self._read(self._connection.buffer())
@@ -266,6 +282,7 @@ class SocketTransport:
         url: str = "",
         on_broken: Callable[[], None] = lambda: None,
         clock: WriteClock | None = None,
+        traffic: Traffic | None = None,
     ) -> None:
         """Create an unopened transport. `keys` authenticate it to a secured node on another machine.
 
@@ -282,6 +299,11 @@ class SocketTransport:
         self.lends_leases = False
         self.clock = clock or WriteClock(random.Random())
         self.timeout_s = timeout_s
+        self._is_timeout_total = not isinstance(timeout_s, DefaultTimeout)
+        self._traffic = traffic or Traffic()
+        self._is_remote = False
+        self._remote_puts: list[int] = []  # The sizes of those in flight. Threads can share a list without a lock.
+        self._responded_at = -math.inf
         self._on_broken = on_broken
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(WAITING_REQUESTS_MAX)
@@ -306,6 +328,7 @@ class SocketTransport:
                 await self._ensure_connected()
         except (OSError, RemoteProtocolError):  # OSError includes TimeoutError.
             return False
+        self._is_remote = self.kind == "network" and not is_loopback_url(self.url)
         return True
 
     async def attach(self) -> None:
@@ -321,6 +344,29 @@ class SocketTransport:
     def kind(self) -> str:
         """How memory hits are served: `memory` (shared memory), `socket` (Unix socket) or `network` (TCP)."""
         return "memory" if self.memory is not None else "socket" if self._address[0].startswith("\0") else "network"
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a response has partly arrived on the event loop's connection."""
+        return not self.is_broken and self._link is not None and self._link.protocol.connection.is_downloading
+
+    def _is_congested(self) -> bool:
+        return self._is_remote and self._traffic.is_congested(self._loop.time())
+
+    def _record_download(self) -> None:
+        """Vouch for the node, whose health checks over HTTP may be queued behind this transport's responses."""
+        if self._is_remote:
+            self._traffic.record_life(self.url, self._loop.time())
+
+    @contextlib.contextmanager
+    def _count_remote_put(self, blob: Sequence[Buffer]) -> Iterator[bool]:
+        """Count `blob` as in flight, and yield whether the socket may carry it."""
+        size = sum(map(len, blob))
+        self._remote_puts.append(size)
+        try:
+            yield sum(self._remote_puts) <= REMOTE_PUT_BYTES_MAX
+        finally:
+            self._remote_puts.remove(size)
 
     @property
     def generation(self) -> int:
@@ -358,28 +404,36 @@ class SocketTransport:
         self.memory = self._memory_socket = None
 
     def send_blocking(
-        self, request: messages.Message, blob: Sequence[Buffer] = (), expires_at: float = math.inf
+        self, request: messages.Message, blob: Sequence[Buffer] = (), expiry: Expiry = NEVER
     ) -> SocketResponse | None:
         """Send `request` on a pooled connection and block for the response. This method is thread-safe.
 
-        On failure, it returns None and marks the transport as broken.
+        On failure, it returns None and marks the transport as broken. It also returns None for a put that needs HTTP.
 
         Raises:
             NoNodeAnswers: If the request times out.
-            NodeHung: If the node hangs during a put, which must then not be repeated on that node.
+            NodeHung: If the node hangs during a response, or during a put, which it must then not receive again.
         """
+        if not (blob and self._is_remote):
+            return self._send_blocking(request, blob, expiry)
+        with self._count_remote_put(blob) as fits:
+            return self._send_blocking(request, blob, expiry) if fits else None
+
+    def _send_blocking(
+        self, request: messages.Message, blob: Sequence[Buffer], expiry: Expiry
+    ) -> SocketResponse | None:
         if self.is_broken:
             return None
         try:
             connection = self._acquire_connection()
             try:
-                response = connection.send(request, blob, lambda: self._is_canceled, expires_at)
+                response = connection.send(request, blob, lambda: self._is_canceled, expiry)
             except BaseException:  # After an interrupt, the next request would receive this response.
                 connection.close()
                 self._abandon(request)
                 raise
         except (OSError, RemoteProtocolError, RequestExpired) as error:
-            if time.monotonic() >= expires_at and isinstance(error, RequestExpired):
+            if time.monotonic() >= expiry.at and isinstance(error, RequestExpired):
                 raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond in time") from None
             self._record_failure(request, error)
             return None
@@ -393,10 +447,18 @@ class SocketTransport:
         """Send `request` and await the response. Failures are reported as in `send_blocking`."""
         if asyncio.get_running_loop() is not self._loop:
             return None  # The HTTP transport explains the mistake.
+        if not (blob and self._is_remote):
+            return await self._send(request, blob)
+        with self._count_remote_put(blob) as fits:
+            return await self._send(request, blob) if fits else None
+
+    async def _send(self, request: messages.Message, blob: Sequence[Buffer]) -> SocketResponse | None:
         queued_at = self._loop.time()
         async with self._slots:
             if self.is_broken:
                 return None
+            if not self._is_timeout_total:  # The queue was advancing until then.
+                queued_at = max(queued_at, self._responded_at)
             try:
                 if (remaining_s := self.timeout_s - (self._loop.time() - queued_at)) <= 0:
                     raise RequestExpired
@@ -416,20 +478,27 @@ class SocketTransport:
                 await self._ensure_connected()
         link = self._link
         assert link is not None
-        connection, watchdog = link.protocol.connection, Watchdog(request, timeout_s)
+        connection = link.protocol.connection
+        watchdog = Watchdog(request, timeout_s, is_total=self._is_timeout_total)
         failure: Exception = ConnectionResetError()
         timer: asyncio.TimerHandle
 
         def check(received_at: float) -> None:
             nonlocal timer, failure
+            has_received = connection.last_received_at > received_at
+            if has_received:
+                self._traffic.record_life(self.url, connection.last_received_at)
             try:
-                watchdog.check(connection.last_received_at > received_at)
+                watchdog.check(
+                    has_received, is_downloading=connection.is_downloading, is_congested=self._is_congested()
+                )
             except (NodeHung, RequestExpired) as error:
                 failure = error
                 waiting.reschedule(0)
                 return
-            connection.send_request(PROBE, math.inf)
-            link.protocol.flush()
+            if not connection.is_downloading:  # Otherwise, the answers would pile up behind that response.
+                connection.send_request(PROBE, math.inf)
+                link.protocol.flush()
             timer = self._loop.call_later(interval_s, check, connection.last_received_at)
 
         timer = self._loop.call_later(interval_s, check, connection.last_received_at)
@@ -444,6 +513,7 @@ class SocketTransport:
                 self._abandon(request)
         if event is None or event.response is None:
             raise failure
+        self._responded_at = connection.last_received_at
         return event.response, event.blob
 
     def _abandon(self, request: messages.Message) -> None:
@@ -456,7 +526,7 @@ class SocketTransport:
         if isinstance(error, RequestExpired):
             raise NoNodeAnswers(f"{self.endpoint.node.name} did not respond within {self.timeout_s:g} s") from None
         self._mark_broken()
-        if isinstance(error, NodeHung) and isinstance(request, messages.ClientPut):
+        if isinstance(error, NodeHung if isinstance(request, messages.ClientPut) else ResponseStalled):
             raise error
 
     def close(self, *, cancel: bool = True) -> None:
@@ -480,7 +550,15 @@ class SocketTransport:
             if time.monotonic() - connection.last_used_at < IDLE_TIMEOUT_S:
                 return connection
             connection.close()
-        return BlockingConnection(self.endpoint, self._address, self._sockets, self.decoder.allocate, self.timeout_s)
+        return BlockingConnection(
+            self.endpoint,
+            self._address,
+            self._sockets,
+            self.decoder.allocate,
+            self.timeout_s,
+            self._is_congested,
+            self._record_download,
+        )
 
     async def _ensure_connected(self) -> PeerConnection:
         """Return the event loop's connection, reconnecting if it has been lost."""

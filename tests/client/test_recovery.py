@@ -106,8 +106,7 @@ async def work(transport):
 
 
 def penalize(transport, node):
-    with transport.excluding(node.url):
-        pass
+    transport.record_hang(node.url)
 
 
 async def test_idle_client_returns_despite_a_penalty_and_stops_probing(pair, transport):
