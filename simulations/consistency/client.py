@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 SILENCE_S = 3.0  # How long a client waits for a node that fails its health check.
 LOST_RESPONSES = 0.03  # The share of responses that never arrive, although the node has done the work.
 ATTEMPTS_MAX = 16
+SLOW_UPLOADS = 0.15  # The share of a slow client's writes that take up to `UPLOAD_MAX_S` to arrive.
+UPLOAD_MAX_S = 8.0
+LOST_BODIES = 0.1  # The share of late bodies that the node no longer has when they are confirmed.
 
 Attempt = Callable[[int, Fence | None], Awaitable[None]]
 
@@ -27,11 +30,14 @@ class NoResponse(Exception):
 class FailoverClient:
     """Sends fenced writes to random nodes. Several tasks may share it."""
 
-    def __init__(self, name: str, fleet: Fleet, rng: random.Random, events: Counter[str]) -> None:
+    def __init__(
+        self, name: str, fleet: Fleet, rng: random.Random, events: Counter[str], *, is_slow: bool = False
+    ) -> None:
         self.name = name
         self.reset_at = -float("inf")
         """When a node last stopped in the middle of one of this client's writes."""
         self._fleet = fleet
+        self._is_slow = is_slow
         self._rng = rng
         self._events = events
         self._clock = WriteClock(rng)
@@ -41,11 +47,17 @@ class FailoverClient:
     async def send(self, attempt: Attempt, device: int | None = None, *, fails_over: bool = True) -> int:
         """Run `attempt` on `device` or a random node, and then on others until one responds. Return that device.
 
+        A node keeps a body that arrives after its fence, so the next attempt there only confirms it.
+
         Raises:
             NoResponse: If no node responded.
             FenceExpired: If `ATTEMPTS_MAX` attempts did not suffice.
         """
         request, silent = self._clock.new_request(), set[int]()
+        upload_s = 0.0
+        if self._is_slow and self._rng.random() < SLOW_UPLOADS:
+            upload_s = self._rng.uniform(0, UPLOAD_MAX_S)
+        kept_by = None
         for _ in range(ATTEMPTS_MAX):
             if device is None or device in silent or not self._fleet.cluster.is_running(device):
                 candidates = [other for other in self._fleet.running_devices() if other not in silent]
@@ -53,6 +65,15 @@ class FailoverClient:
                     raise NoResponse
                 device = self._rng.choice(candidates)
             fence = self._clock.fence(request, self._now())
+            if device == kept_by:
+                self._events["confirmed upload"] += 1
+            elif upload_s:
+                await asyncio.sleep(upload_s)
+                if not self._fleet.cluster.is_running(device):
+                    self._clock.abandon(fence)
+                    self.reset_at = self._now()
+                    silent.add(device)
+                    continue
             response = self._fleet.serve(device, attempt, device, fence)
             if not await self._wait_for(response, device):
                 self._events["abandoned attempt"] += 1
@@ -63,6 +84,7 @@ class FailoverClient:
             if not isinstance(response.exception(), FenceExpired):
                 response.result()
                 return device
+            kept_by = device if upload_s and self._rng.random() >= LOST_BODIES else None
         raise FenceExpired(f"a write was rejected {ATTEMPTS_MAX} times")
 
     async def _wait_for(self, response: asyncio.Task[None], device: int) -> bool:
