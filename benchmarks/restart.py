@@ -1,9 +1,12 @@
 """Measures a real node's hit ratio under Zipf requests before and after a restart, and its disk usage.
 
     python -m benchmarks.restart [--kill] [--seconds 60]
+    python -m benchmarks.restart --card [1KB 25KB 100KB] [--disk-mib 4096]
 
 One client requests 151 KB features by digest in a closed loop, and puts them on a miss. `--kill` stops the node with
 SIGKILL instead of SIGTERM. A hit is a response from memory or disk.
+
+`--card` instead measures the boot of a full cache from an imitated SD card. It needs root and 5 GB in /var/tmp.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from tests.system.nodes import Nodes, RunningNode
 
 from .report import Table, seconds
+from .restart_card import SHAPES, measure_card
 
 IMAGES = 3000
 ZIPF = 0.9
@@ -96,7 +100,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.restart", description=__doc__)
     parser.add_argument("--kill", action="store_true", help="SIGKILL instead of SIGTERM")
     parser.add_argument("--seconds", type=float, default=60.0, help="before and after (default: 60)")
+    parser.add_argument("--card", nargs="*", choices=list(SHAPES), help="entry sizes on an SD card (default: all)")
+    parser.add_argument("--disk-mib", type=int, default=4096, help="the cache on the card (default: 4096)")
     options = parser.parse_args()
+    if options.card is not None:
+        if os.geteuid() or not Path("/dev/fuse").exists():
+            parser.error("--card needs root and /dev/fuse")
+        if not 16 <= options.disk_mib <= 32_768:
+            parser.error(f"--disk-mib is {options.disk_mib}; it must be between 16 and 32768")
+        for size in options.card or SHAPES:
+            measure_card(size, options.disk_mib * 1024**2)
+        return
     if options.seconds < 2:
         parser.error(f"--seconds is {options.seconds:g}; the minimum is 2")
     workload = Workload()
