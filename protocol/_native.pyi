@@ -81,7 +81,10 @@ def encode(
     """
 
 def read_cached(extents: Buffer, /) -> list[bytes | None]:
-    """Read each (descriptor, offset, size) of the int64 `extents`, with None where that would block or fail."""
+    """Read each (descriptor, offset, size) of the int64 `extents`, until a read would block or fails.
+
+    The result has None for that extent, for all later ones and for those that are empty or invalid.
+    """
 
 def scan_codes(codes: Buffer, tables: Buffer, totals: Buffer, /) -> None:
     """Double the float32 `totals` (groups, 32), and add the `tables` entries that each row's code selects.

@@ -87,7 +87,6 @@ static PyObject *scan_codes(PyObject *self, PyObject *const *args, Py_ssize_t co
 /* Return the bytes of an extent, None if they are not all in the page cache, or NULL with an exception set. */
 static PyObject *read_cached_extent(int64_t descriptor, int64_t offset, int64_t bytes) {
 #ifdef RWF_NOWAIT
-    if (descriptor < 0 || descriptor > INT_MAX || offset < 0 || bytes < 1 || bytes > INT_MAX) return Py_NewRef(Py_None);
     PyObject *data = PyBytes_FromStringAndSize(NULL, bytes);
     if (!data || preadv2(descriptor, &(struct iovec){PyBytes_AsString(data), bytes}, 1, offset, RWF_NOWAIT) == bytes)
         return data;
@@ -102,9 +101,14 @@ static PyObject *read_cached(PyObject *self, PyObject *const *args, Py_ssize_t c
     if (!check_arg_count("read_cached", count, 1) || PyObject_GetBuffer(args[0], &view, PyBUF_SIMPLE)) return NULL;
     Py_ssize_t extents = view.len / sizeof extent;
     PyObject *found = PyList_New(extents);
+    /* RWF_NOWAIT still submits a read for a missing page, and many of those block once the device's queue is full. */
+    int has_missed = 0;
     for (Py_ssize_t i = 0; found && i < extents; i++) {
         memcpy(extent, (const char *)view.buf + i * sizeof extent, sizeof extent);
-        PyObject *data = read_cached_extent(extent[0], extent[1], extent[2]);
+        int64_t descriptor = extent[0], offset = extent[1], bytes = extent[2];
+        int is_valid = descriptor >= 0 && descriptor <= INT_MAX && offset >= 0 && bytes >= 1 && bytes <= INT_MAX;
+        PyObject *data = is_valid && !has_missed ? read_cached_extent(descriptor, offset, bytes) : Py_NewRef(Py_None);
+        has_missed |= is_valid && data == Py_None;
         if (!data || PyList_SetItem(found, i, data)) Py_CLEAR(found);
     }
     release(&view, 1);
