@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
 
@@ -76,19 +77,23 @@ async def write_back(store: TieredStore, *, distrusted_below: Callable[[bytes], 
 async def finish_erasure(store: TieredStore) -> None:
     """Erase all deleted entries from disk at shutdown, however long that takes.
 
-    A service manager kills a slow process without warning, so what remains is logged at intervals.
+    A service manager kills a slow process without warning, so the disk's state is saved first, and what remains is
+    logged at intervals.
     """
     if (disk := store.disk_gate.tier) is None:
         return
+    if store.sweeps.active or disk.unerased_bytes:  # Otherwise, the disk is closed at once.
+        await disk.checkpoint()
     erasure = asyncio.ensure_future(store.sweeps.wait_until_erased())
     try:
         is_slow = False
         while not (await asyncio.wait([erasure], timeout=ERASURE_REPORT_S if is_slow else ERASURE_REPORT_S / 10))[0]:
             is_slow = True
             _log.warning(
-                "still erasing: %d deleted entries await zeroing, and %d bulk deletes have up to %d entries left. "
-                "If the node is stopped now, the next start resumes the erasure",
-                disk.unerased_slots, len(store.sweeps.active), store.sweeps.count_remaining(),
+                "still erasing: %d deleted entries await zeroing (%.1f MiB), and %d bulk deletes have up to %d entries "
+                "left. Everything else is saved. To leave the rest to the next start, run: kill -9 %d",
+                disk.unerased_slots, disk.unerased_bytes / 1024**2, len(store.sweeps.active),
+                store.sweeps.count_remaining(), os.getpid(),
             )  # fmt: skip
         erasure.result()
         if is_slow and not disk.unerased_slots:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 
-from .disk_store import HISTORY_SHARE
 from .files import RealDirectory
-from .segments import measure_segments
+from .segments import HISTORY_SHARE, measure_segments
 
 CAPACITY_BYTES_MIN = 16 * 1024**2
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import struct
+from collections.abc import Iterator
 from typing import Literal, TypeAlias
 
 import numpy as np
@@ -20,3 +21,13 @@ def reserve_bytes(nbytes: int) -> mmap.mmap:
 def reserve_column(typecode: Literal["B", "I", "Q"], length: int) -> memoryview:
     """Return a column of zeros. Index it for single values, and wrap it in `np.asarray` for bulk operations."""
     return memoryview(reserve_bytes(length * struct.calcsize(typecode))).cast(typecode)
+
+
+def follow_links(links: memoryview, sentinel: int, rows_max: int) -> Iterator[int]:
+    """Yield the first rows of the circular list that starts at `sentinel`."""
+    row = sentinel
+    for _ in range(rows_max):
+        row = links[row]
+        if row == sentinel:
+            return
+        yield row

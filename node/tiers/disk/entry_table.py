@@ -29,6 +29,12 @@ WINDOW_ROWS = 16_384  # A bulk operation on this many rows holds the GIL for a f
 Extents: TypeAlias = NDArray[np.int64]
 """The segment, slot and data size of several records, with shape (count, 3). A size of 0 means no record."""
 
+RECORD: np.dtype[Any] = np.dtype([
+    ("digest", "V32"), ("encoder", "V32"), ("sequence", "<u8"), ("stamp", "<u8"), ("data_bytes", "<u4"),
+    ("created_s", "<u4"),
+])  # fmt: skip
+"""The fields of a record that the table keeps."""
+
 
 class Entry(NamedTuple):
     """The location and metadata of a key's record."""
@@ -209,6 +215,21 @@ class EntryTable:
             (self._created_s, records["created_s"]),
         ):
             np.asarray(column)[window] = values
+
+    def records_at(self, rows: Rows) -> tuple[NDArray[np.intp], NDArray[Any]]:
+        """Return the slots and records of `rows`, ordered by slot. This is the inverse of `append_records`."""
+        slots = np.asarray(self._slots)
+        rows = rows[np.argsort(slots[rows])]
+        ids, inverse = np.unique(np.asarray(self._encoder_ids)[rows], return_inverse=True)
+        encoders = b"".join(self._encoders[each] for each in ids.tolist())
+        records = np.empty(len(rows), RECORD)
+        records["encoder"] = np.frombuffer(encoders, RECORD["encoder"])[inverse]
+        records["digest"] = np.frombuffer(self._digests, RECORD["digest"])[rows]
+        records["data_bytes"] = np.asarray(self.data_bytes)[rows]
+        records["sequence"] = np.asarray(self.sequences)[rows]
+        records["stamp"] = np.asarray(self._stamps)[rows]
+        records["created_s"] = np.asarray(self._created_s)[rows]
+        return slots[rows].astype(np.intp), records
 
     def build_chains(self) -> list[list[int]]:
         """Hash all appended rows. Return the groups of rows that share a key, of which the caller must keep one."""

@@ -29,7 +29,7 @@ def shrink(files: SegmentFiles, index: DiskIndex, capacity_bytes: int) -> list[E
     `index` is invalid afterward. Raises `OSError` on failure.
     """
     evictions = _drop_files_beyond(FILE_SHARE * capacity_bytes, index)
-    excess_bytes = files.quarantined_bytes() + index.slots.allocated_bytes - capacity_bytes
+    excess_bytes = files.quarantined_bytes + index.slots.allocated_bytes - capacity_bytes
     rows = _rows_by_last_use(index)
     is_protected = index.order.are_protected(rows)
     numbers = np.asarray(index.entries.segments)[rows]

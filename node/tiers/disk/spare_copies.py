@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from ..tier import Role
-from .columns import reserve_column
+from .columns import follow_links, reserve_column
 from .entry_table import EntryTable
 
 LINK_BYTES = 8
@@ -75,6 +75,11 @@ class SpareCopies:
             or self._search(self._unchecked, CHECKS_MAX, role_of)
             or self._search(self._postponed, RECHECKS_MAX, role_of)
         )
+
+    def oldest_rows(self, count: int) -> Iterator[int]:
+        """Yield the first `count` rows of each list, which `pop_spare` examines next."""
+        for sentinel in self._unchecked, self._postponed:
+            yield from follow_links(self._newer, sentinel, count)
 
     def check(self) -> None:
         """Assert that the lists are intact and hold only rows that are in use."""

@@ -78,6 +78,7 @@ async def test_slow_erasure_at_shutdown_logs_what_remains(monkeypatch, caplog):
         await delete(cluster.nodes[0], 1)
         await cluster.leave(0)
         assert "still erasing: 1 deleted entries await zeroing" in caplog.text
+        assert "To leave the rest to the next start, run: kill -9" in caplog.text
         assert count_on_disk(fleet) == 1
 
 

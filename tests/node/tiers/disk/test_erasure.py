@@ -6,6 +6,7 @@ import random
 import pytest
 from edgecache.node.tiers.disk.disk_store import SPARE_SEGMENTS
 from edgecache.node.tiers.disk.records import HEADER_BYTES
+from edgecache.node.tiers.disk.saved_index import INDEX_FILE
 from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -49,6 +50,7 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
         await store.flush()
         store.remove(key(1))
         await store.close()
+    directory.remove(INDEX_FILE)  # As earlier releases do.
     contents = [directory.open(name).durable for name in directory.names()]
     assert contains(contents, value)
     await (await open_store(directory)).close()
@@ -59,12 +61,19 @@ async def test_data_left_by_a_crash_or_an_earlier_release_is_erased_after_a_rest
 @pytest.mark.parametrize("nbytes", [700, 150_000, 3 * MIB])
 @pytest.mark.parametrize("is_reused", [False, True])
 @in_virtual_time
-async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(nbytes, is_reused):
+async def test_slot_that_a_power_cut_left_half_zeroed_is_erased_after_a_restart(monkeypatch, nbytes, is_reused):
     directory, values = MemoryDirectory(), [data(number, nbytes) for number in range(3)]
     store = await open_store(directory)
     for number, value in enumerate(values):
         store.put(key(number), value)
     await store.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(SegmentFiles, "zero", lambda self, places: None)
+        store = await open_store(directory)
+        store.remove(key(1))
+        await store.flush()
+        directory = directory.after_process_crash()
+        await store.close()
     contents = [directory.open(name).content for name in directory.names()]
     for content in contents:
         if (offset := content.find(values[1])) > 0:
@@ -95,4 +104,51 @@ async def test_emptied_segments_are_zeroed_and_returned_to_the_file_system():
     assert not any(contains([file.durable for file in files], data(number)) for number in range(1, 30))
     assert await store.get(key(0)) == data(0)
     store.check()
+    await store.close()
+
+
+@pytest.mark.parametrize(("count", "nbytes", "stride"), [(200, 40_000, 1), (2000, 4000, 8)])
+@in_virtual_time
+async def test_erasure_syncs_each_step_and_counts_what_is_left(monkeypatch, count, nbytes, stride):
+    directory, steps, sync = MemoryDirectory(), [], SegmentFiles.sync
+
+    def record_step(files, numbers):
+        steps.append([len(part) for name in directory.names() for _, part in directory.open(name).unsynced])
+        sync(files, numbers)
+
+    store = await open_store(directory)
+    for number in range(count):
+        store.put(key(number), data(0, nbytes))
+    await store.flush()
+    monkeypatch.setattr(SegmentFiles, "sync", record_step)
+    for number in range(0, count, stride):
+        store.remove(key(number))
+    assert store.unerased_bytes == count // stride * nbytes
+    await store.wait_until_erased()
+    assert (store.unerased_bytes, len(store)) == (0, count - count // stride)
+    assert max(map(sum, steps)) < 1.1 * MIB
+    assert max(map(len, steps)) <= 128
+    await store.close()
+
+
+@in_virtual_time
+async def test_power_cut_after_a_checkpoint_loses_nothing_and_the_erasure_resumes():
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    for number in range(60):
+        store.put(key(number), data(0))
+    await store.flush()
+    for number in range(60):
+        store.remove(key(number))
+    store.put(key(60), data(60))
+    store.set_protected(key(60), True)
+    await store.checkpoint()
+    remains = directory.after_power_cut(random.Random(0))
+    restarted = await open_store(remains)
+    assert restarted.unerased_bytes
+    assert list(restarted) == [key(60)]
+    assert restarted.is_protected(key(60))
+    await asyncio.sleep(10)
+    assert not contains([remains.open(name).durable for name in remains.names()], data(0))
+    await restarted.close()
     await store.close()
