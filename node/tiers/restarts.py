@@ -83,6 +83,7 @@ async def finish_erasure(store: TieredStore) -> None:
     if (disk := store.disk_gate.tier) is None:
         return
     if store.sweeps.active or disk.unerased_bytes:  # Otherwise, the disk is closed at once.
+        _log.info("saving the disk's state before finishing the erasure")
         await disk.checkpoint()
     erasure = asyncio.ensure_future(store.sweeps.wait_until_erased())
     try:

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from .records import HEADER_BYTES
 from .slots import SlotLocation, SlotTable
 
-# A card of class A1 writes 10 MB or 500 scattered pages per second, so a step takes it 0.1 s.
-STEP_BYTES = 1024 * 1024
+# A card of class A1 writes 10 MB or 500 scattered pages per second, so a step takes it about 0.06 s.
+# With twice that, a sync on ext4, which waits for several steps, took up to 0.6 s.
+STEP_BYTES = 512 * 1024
 BLOCK_BYTES = 16 * 1024
 
 

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .entry_table import RECORD
+from .erasure_budget import STEP_BYTES
 from .files import Directory, File
 from .frame_file import FrameFile, frame_bytes
 from .records import HEADER_BYTES
@@ -32,7 +33,6 @@ INDEX_FILE = "probe"
 LOG_SHARE_MIN = 1 / 16  # Snapshots leave at least this part of the file to the log.
 
 _PAGE_BYTES = 4096
-_SYNC_BYTES = 1024 * 1024  # Other programs' syncs wait behind our unsynced data.
 _READ_BYTES = 240 * 1024
 _LOCATION = np.dtype([("segment", "<u4"), ("slot", "<u4")])
 _NUMBERS = [(name, RECORD[name]) for name in ("data_bytes", "sequence", "stamp", "created_s")]
@@ -204,7 +204,7 @@ class SavedIndex:
                 break
             self._append(frames, body)
             is_known[packed.segment.number] = bytearray(zlib.decompress(packed.is_known))
-            if self.written_bytes - synced_bytes >= _SYNC_BYTES:
+            if self.written_bytes - synced_bytes >= STEP_BYTES:  # Other programs' syncs wait behind unsynced data.
                 frames.sync()
                 synced_bytes = self.written_bytes
         frames.sync()

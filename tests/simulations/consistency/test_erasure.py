@@ -67,16 +67,21 @@ async def test_shutdown_finishes_erasure_without_pauses_even_during_startup(monk
 
 
 @in_virtual_time
-async def test_slow_erasure_at_shutdown_logs_what_remains(monkeypatch, caplog):
+async def test_slow_erasure_at_shutdown_follows_the_saves_and_logs_what_remains(monkeypatch, caplog):
     async def write_slowly(self, work, *args):
-        await asyncio.sleep(10 * (work.__name__ == "zero"))
+        await asyncio.sleep(10 * (getattr(work, "__name__", "") == "zero"))
         return work(*args)
 
     async with (fleet := Fleet(1)).cluster as cluster:
-        await put_everywhere(cluster, 1, 2)
+        await put_everywhere(cluster, *range(10))
         monkeypatch.setattr(InlineExecutor, "write", write_slowly)
-        await delete(cluster.nodes[0], 1)
-        await cluster.leave(0)
+        monkeypatch.setattr("edgecache.node.tiers.disk.disk_store.ZERO_SLOTS", 1)
+        await delete(cluster.nodes[0], *range(1, 10))
+        leaving = asyncio.ensure_future(cluster.leave(0))
+        await asyncio.sleep(60)
+        assert not leaving.done()
+        assert {"history", "order", "probe"} <= {*fleet.directories[0, "features"].names()}
+        await leaving
         assert "still erasing: 1 deleted entries await zeroing" in caplog.text
         assert "To leave the rest to the next start, run: kill -9" in caplog.text
         assert count_on_disk(fleet) == 1

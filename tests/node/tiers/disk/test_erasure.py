@@ -126,8 +126,8 @@ async def test_erasure_syncs_each_step_and_counts_what_is_left(monkeypatch, coun
     assert store.unerased_bytes == count // stride * nbytes
     await store.wait_until_erased()
     assert (store.unerased_bytes, len(store)) == (0, count - count // stride)
-    assert max(map(sum, steps)) < 1.1 * MIB
-    assert max(map(len, steps)) <= 128
+    assert max(map(sum, steps)) < 0.6 * MIB
+    assert max(map(len, steps)) <= 64
     await store.close()
 
 

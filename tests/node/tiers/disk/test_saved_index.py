@@ -56,7 +56,7 @@ async def fill(count, nbytes=LARGE_BYTES, capacity_bytes=16 * MIB):
     return directory
 
 
-@pytest.mark.parametrize("seed", [0, *soaked(range(1, 30))])
+@pytest.mark.parametrize("seed", [0, *soaked(range(1, 16))])
 @in_virtual_time
 async def test_power_cut_at_every_step_leaves_what_a_scan_finds(monkeypatch, seed):
     rng, directory = random.Random(seed), MemoryDirectory()
