@@ -99,7 +99,9 @@ class HistoryChecker:
         Raises `InvariantViolation` on failure.
         """
         async with self._cluster:
-            workload = Workload(self._fleet, self._rng, deletes_images=self._rng.random() < 0.5)
+            workload = Workload(
+                self._fleet, self._rng, deletes_images=self._rng.random() < 0.5, has_slow_clients=self._seed % 5 == 4
+            )
             faults = HistoryFaults(self._fleet, workload, self._rng)
             names = faults.injector.applicable(self._faults)
             other_site = OtherSite(self._fleet, workload, faults, self._rng)
