@@ -67,6 +67,10 @@ class DiscardScopes:
                     self._puts[scope] = max(stamp, self._puts.get(scope, 0))
         return max(self._puts.get(scope, 0) for scope in (scope_of(key), EVERYTHING, _EVICTED[0]))
 
+    def has_clear(self, stamp: int) -> bool:
+        """Return whether a clear of all versions with this stamp is known to have lost its tombstone."""
+        return any(scope.startswith(_CLEAR) and each == stamp for (scope, _), each in self._stamps.items())
+
     def pack(self) -> list[tuple[bytes, int, int]]:
         return [(scope, stamp, writer) for (scope, writer), stamp in self._stamps.items()]
 
