@@ -91,10 +91,9 @@ async def finish_erasure(store: TieredStore) -> None:
         while not (await asyncio.wait([erasure], timeout=ERASURE_REPORT_S if is_slow else ERASURE_REPORT_S / 10))[0]:
             is_slow = True
             _log.warning(
-                "still erasing: %d deleted entries await zeroing (%.1f MiB), and %d bulk deletes have up to %d entries "
-                "left. Everything else is saved. To leave the rest to the next start, run: kill -9 %d",
-                disk.unerased_slots, disk.unerased_bytes / 1024**2, len(store.sweeps.active),
-                store.sweeps.count_remaining(), os.getpid(),
+                "still erasing: %d deleted entries await zeroing (%.1f MiB), and up to %d more entries need a check. "
+                "Everything else is saved. To leave the rest to the next start, run: kill -9 %d",
+                disk.unerased_slots, disk.unerased_bytes / 1024**2, store.sweeps.count_remaining(), os.getpid(),
             )  # fmt: skip
         erasure.result()
         if is_slow and not disk.unerased_slots:
