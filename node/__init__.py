@@ -7,6 +7,7 @@
 | `monitoring` | Reports health and statistics.                                                            |
 | `encoders`   | Loads, selects and invalidates encoders.                                                  |
 | `lookup`     | Serves reads: by digest, by image, by similarity and as a listing.                        |
+| `library`    | Protects indexed files from eviction, and reports those that are lost.                    |
 | `writes`     | Carries out puts and deletes. `writes/deleter.py` coordinates a delete.                   |
 | `peers`      | Fetches from other nodes and replicates to them.                                          |
 | `ring`       | Assigns keys to nodes. `ring/ring.py` chooses the replicas of a key.                      |

@@ -106,7 +106,7 @@ class Gossip:
         )
         if inputs != self._digest_inputs:
             first_half = self._membership.digest()
-            # Pending versions go in the first half, because older releases compute the second half without them.
+            # Pending versions go in the first half, where released nodes hash them. Members' digests must agree.
             if pending := self._versions.table.pending():
                 first_half = xxhash.xxh3_64_digest(
                     first_half + b"\0".join(_version_bytes(name, version) for name, version in pending.items())
@@ -197,8 +197,7 @@ class Gossip:
         """Queue a rumor for each encoder that is new or has changed."""
         encoders = {known.digest: self.describe_encoder(known) for known in self._versions.registry.all_identities()}
         for digest, encoder in encoders.items():
-            # Nodes of the first release would misinterpret a rumor about an unnamed encoder. Newer nodes learn about
-            # those encoders through push/pull.
+            # Members learn about unnamed encoders through push/pull, which a difference in their digests triggers.
             if self._announced.get(digest) != encoder and encoder.name != UNNAMED:
                 rumor = EncoderRumor(
                     encoder.name, encoder.version, encoder.fingerprint, encoder.length, encoder.is_secondary
