@@ -197,7 +197,7 @@ class Gossip:
         """Queue a rumor for each encoder that is new or has changed."""
         encoders = {known.digest: self.describe_encoder(known) for known in self._versions.registry.all_identities()}
         for digest, encoder in encoders.items():
-            # Members learn about unnamed encoders through push/pull, which a difference in their digests triggers.
+            # Members learn about unnamed encoders through push/pull, so those need no rumor.
             if self._announced.get(digest) != encoder and encoder.name != UNNAMED:
                 rumor = EncoderRumor(
                     encoder.name, encoder.version, encoder.fingerprint, encoder.length, encoder.is_secondary
