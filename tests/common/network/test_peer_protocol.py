@@ -139,7 +139,7 @@ async def test_response_that_stalls_midway_times_out() -> None:
     network.cut("a", "b")
     started = asyncio.get_running_loop().time()
     assert await request is None
-    assert asyncio.get_running_loop().time() - started == pytest.approx(0.48, abs=0.01)
+    assert asyncio.get_running_loop().time() - started == pytest.approx(0.5, abs=0.01)  # Since the last byte.
     assert connection.protocol.connection._arriving_bytes == 0
     await connection.lost.wait()  # A connection that stalls in the middle of a response is closed.
 
