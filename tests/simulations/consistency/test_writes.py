@@ -198,3 +198,15 @@ async def test_clear_that_arrives_late_removes_what_was_uploaded_after_its_purge
         assert first.order.outbox.pending.get(numbered_key(1).packed)
         await asyncio.sleep(5)
         assert not is_in_bucket(fleet, 1)
+
+
+@in_virtual_time
+async def test_delete_waits_for_a_member_that_timed_out_once_but_keeps_responding():
+    async with Fleet(2).cluster as cluster:
+        writer, member = cluster.nodes
+        await put_everywhere(cluster, 1)
+        await put(writer, 2, 2)
+        writer.roster.sync.mark_undelivered(member.id, timed_out=True)
+        assert await delete(writer, 1) == 2
+        assert await values(cluster, 1) == {None}
+        assert await values(cluster, 2) == {2}
