@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from ipaddress import ip_address
 from typing import Any
 
@@ -109,3 +110,17 @@ def is_loopback_url(url: str) -> bool:
         return host == "localhost" or ip_address(host).is_loopback
     except ValueError:
         return False
+
+
+def is_own_url(url: str) -> bool:
+    """Return whether `url` has one of this machine's addresses, or its host name. This sends no packet."""
+    host = URL(url).host or ""
+    if is_loopback_url(url) or host.removesuffix(".local") == socket.gethostname().lower().removesuffix(".local"):
+        return True
+    try:
+        address = ip_address(host)
+        with socket.socket(socket.AF_INET6 if address.version == 6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except (ValueError, OSError):
+        return False
+    return True
