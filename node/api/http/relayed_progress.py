@@ -27,6 +27,7 @@ async def relay_progress(request: web.Request, handler: Handler) -> web.StreamRe
         return await handler(request)
     loop = asyncio.get_running_loop()
     progress = TransferProgress()
+    timer: asyncio.TimerHandle
 
     def check(since: float) -> None:
         nonlocal timer
