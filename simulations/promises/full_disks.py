@@ -71,12 +71,20 @@ class FileRetentionCheck(RetentionCheck):
 
     def is_overfull(self, device: int) -> bool:
         """Return whether the files of `device` exceed its share, with those that it must keep for overfull members."""
-        room = self._count_room(device)
-        if room > 0 and any(self._count_room(other) <= 0 for other in self._site.members):
+        room = self._count_spare_slots(device)
+        if room > 0 and any(self._count_spare_slots(other) <= 0 for other in self._site.members):
             node = self._site.nodes[device]
             kept = (key for key in self.files if self._may_be_last_copy(device, key))
             room -= sum(node.id not in node.ring().holders(key) for key in kept)
         return room <= 0
+
+    def check_settled(self) -> None:
+        for key in self.files:
+            record = packed_record_key(key)
+            # A crash that takes every copy of a new label undoes the indexing, and leaves an ordinary entry.
+            if record in self.promised and not self.copies[record] and self._excuse_loss(record) is Limit.UNSYNCED:
+                self.promised.pop(key, None)
+        super().check_settled()
 
     def _may_be_last_copy(self, device: int, key: bytes) -> bool:
         """Return whether `device` has the only copy, or one so new that no key list can have shown it another."""
@@ -86,7 +94,7 @@ class FileRetentionCheck(RetentionCheck):
         is_new = min(holders.values()) > self._site.now() - UNLISTED_S
         return len(holders) == 1 or (is_new and self._site.nodes[device].store.is_on_disk(key))
 
-    def _count_room(self, device: int) -> int:
+    def _count_spare_slots(self, device: int) -> int:
         node = self._site.nodes[device]
         ring = node.ring()
         counted, share = self._shares.get((device, ring), (0, 0))
@@ -171,6 +179,7 @@ class FullDiskChecker:
 
     async def _index(self, key: FeatureKey, device: int) -> None:
         self._retention.files.append(key.packed)
+        self._retention.record_write_attempt(device, key.packed)
         if await self._store(key, ImageLabel(f"{key.digest.hex()[:8]}.jpg"), device):
             for name in key, record_key(key):
                 self._retention.promised[name.packed] = self._site.now()
