@@ -16,6 +16,7 @@ from typing import TypeVar
 import msgspec
 
 from . import system
+from .tasks import start_call
 
 # The delay after a failed write. Each attempt creates and deletes a file, which wears flash storage.
 RETRY_S = 30.0
@@ -109,7 +110,7 @@ class SmallFileWriter:
 
     async def replace(self, path: Path, content: bytes) -> bool:
         """Atomically replace `path` and return whether that succeeded. Cancellation waits for the write to end."""
-        task = asyncio.ensure_future(asyncio.to_thread(replace_small_file, path, content))
+        task = start_call(asyncio.to_thread(replace_small_file, path, content))
         try:
             await asyncio.shield(task)
         except OSError as error:

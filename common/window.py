@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
+from .tasks import start_call
+
 # Twice the images that a node encodes at once by default, so that the next ones are read and uploaded meanwhile.
 IN_FLIGHT_MIN = 8
 IN_FLIGHT_MAX = 128
@@ -50,7 +52,7 @@ class SlidingWindow:
         return len(self._in_flight) < self.size and sum(self._in_flight.values()) + nbytes <= self._bytes_max
 
     def start(self, call: Awaitable[_T], nbytes: int) -> asyncio.Future[_T]:
-        future = asyncio.ensure_future(call)
+        future = start_call(call)
         self._in_flight[future] = nbytes
         future.add_done_callback(self._finish)
         return future

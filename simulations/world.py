@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from ..common.tasks import TaskSet
+from ..common.tasks import TaskSet, spawn
 from ..node.eviction.policies import POLICIES
 from ..node.lookup.results import FoundFeatures
 from ..node.peers.offer_table import DelegationPolicy
@@ -171,10 +171,10 @@ class World:
             freeze_heap()
             self._started_at = asyncio.get_running_loop().time()
             self._progress(0.0, f"{self.devices} devices connected")
-            faults = [asyncio.ensure_future(FAULTS[name](self)) for name in self._scenario.faults]
-            sampler = asyncio.ensure_future(self._read_meter_hourly())
-            ticker = asyncio.ensure_future(self._report_idle_progress())
-            filler = asyncio.ensure_future(self._fill_bucket())
+            faults = [spawn(FAULTS[name](self)) for name in self._scenario.faults]
+            sampler = spawn(self._read_meter_hourly())
+            ticker = spawn(self._report_idle_progress())
+            filler = spawn(self._fill_bucket())
             await self._send_requests()
             ticker.cancel()
             filler.cancel()

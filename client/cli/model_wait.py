@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from ...common.escaping import echo, escape_controls
 from ...common.progress import ProgressBar
+from ...common.tasks import spawn
 from ...protocol.errors import EdgeCacheError
 from ...protocol.monitoring import LOAD_FAILED
 from ...protocol.name_hints import can_have_name, mentions
@@ -132,7 +133,7 @@ class ModelWait:
     @contextmanager
     def _polling(self) -> Iterator[None]:
         self._calls += 1
-        self._poller = self._poller or asyncio.ensure_future(self._poll())
+        self._poller = self._poller or spawn(self._poll())
         try:
             yield
         finally:

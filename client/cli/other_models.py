@@ -7,6 +7,7 @@ import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ...common.tasks import start_call
 from ...protocol.errors import EdgeCacheError
 from ...protocol.function_encoders import MODULE_PREFIX, is_calls_version
 from ...protocol.keys import UNNAMED
@@ -34,7 +35,7 @@ class OtherModels:
             return []
         now = asyncio.get_running_loop().time
         started_at = now()
-        lookups = {model: asyncio.ensure_future(self._has(digest, model)) for model in await self.list_all()}
+        lookups = {model: start_call(self._has(digest, model)) for model in await self.list_all()}
         try:
             if lookups:
                 await asyncio.wait(lookups.values(), timeout=self._remaining_s)

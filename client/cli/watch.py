@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict
 
 from ...common.escaping import echo
+from ...common.tasks import start_call
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from ..errors import ModelGone
 from ..images.files import Unreadable, are_all_missing
@@ -116,7 +117,7 @@ def _select_cameras(arguments: argparse.Namespace) -> list[CameraConfig]:
 
 async def _run_until_terminated(runs: list[Coroutine[Any, Any, int]]) -> int:
     """Run `runs` concurrently and return their worst exit status, or success if SIGTERM stops them."""
-    loop, tasks = asyncio.get_running_loop(), [asyncio.create_task(run) for run in runs]
+    loop, tasks = asyncio.get_running_loop(), [start_call(run) for run in runs]
     is_terminated = False
 
     def terminate() -> None:

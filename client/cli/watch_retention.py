@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ...common.tasks import spawn
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import FILE_SHARE
 from ...protocol.pooling import PRESET_NAMES
@@ -44,7 +45,7 @@ class RetentionReport:
     def start(self, features: Features) -> None:
         """Make the estimate from the features of a live frame, unless that has been done."""
         if self._task is None and self._fps:
-            self._task = asyncio.create_task(self._print(features))
+            self._task = spawn(self._print(features))
 
     def cancel(self) -> None:
         if self._task is not None:

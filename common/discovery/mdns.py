@@ -40,6 +40,7 @@ from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from ...compat import aio
+from ..tasks import Job, spawn
 from .candidates import (
     CANDIDATES_MAX,
     Announcement,
@@ -134,8 +135,7 @@ class MdnsDiscovery:
         """
         assert self._task is None, "started twice"
         self._candidates = CandidateFilter(me)
-        self._task = asyncio.create_task(self._run(me, self._candidates, on_discovered), name="mdns")
-        self._task.add_done_callback(_log_task_failure)
+        self._task = spawn(self._run(me, self._candidates, on_discovered), is_permanent=True)
 
     async def stop(self) -> None:
         """Stop browsing and withdraw the announcements, waiting up to `STOP_TIMEOUT_S`."""
@@ -145,7 +145,7 @@ class MdnsDiscovery:
             await asyncio.wait([task])
         endpoints, self._endpoints = list(self._endpoints.values()), {}
         if endpoints:
-            closing = [asyncio.create_task(endpoint.close()) for endpoint in endpoints]
+            closing = [spawn(endpoint.close()) for endpoint in endpoints]
             _, pending = await asyncio.wait(closing, timeout=STOP_TIMEOUT_S)
             for task in pending:
                 task.cancel()
@@ -161,9 +161,9 @@ class MdnsDiscovery:
 
         loop = asyncio.get_running_loop()
         self._schedule.reset(loop.time())
-        has_failed = False
+        job = Job("mDNS discovery", self._poll_s)
         while True:
-            try:
+            async with job:
                 await self._update_endpoints(me, on_record)
                 await self._handle_link_changes()
                 if self._schedule.poll(loop.time()):
@@ -172,12 +172,7 @@ class MdnsDiscovery:
                         self._schedule.reset(loop.time())
                     for endpoint in self._endpoints.values():
                         endpoint.query(overflowed)
-                has_failed = False
-            except Exception:
-                if not has_failed:  # Log only the first of consecutive failures.
-                    _log.exception("an mDNS round failed; retrying")
-                has_failed = True
-            await asyncio.sleep(self._poll_s)
+                await asyncio.sleep(self._poll_s)
 
     async def _handle_link_changes(self) -> None:
         """Repeat the announcement on each link that has reconnected or resumed from suspend."""
@@ -331,7 +326,7 @@ class _MdnsEndpoint:
             # `cooperating_responders` skips the second of conflict probing. The boot ID and address make the name
             # unique.
             registration = self._mdns.async_register_service(self._service, cooperating_responders=True)
-            self._announcing = asyncio.ensure_future(await registration)
+            self._announcing = spawn(await registration)
         self._browse(self._mdns.zeroconf)
 
     def query(self, flush_cache: bool) -> None:
@@ -357,7 +352,7 @@ class _MdnsEndpoint:
         assert self._mdns is not None
         assert self._browser is not None
         if self._service is not None:
-            self._announcing = asyncio.ensure_future(await self._mdns.async_update_service(self._service))
+            self._announcing = spawn(await self._mdns.async_update_service(self._service))
         await self._browser.async_cancel()
         self._browse(self._mdns.zeroconf)
 
@@ -403,7 +398,7 @@ class _MdnsEndpoint:
             if len(self._resolving) >= RESOLVES_MAX:
                 self._on_record(IgnoreReason.TOO_MANY)
                 return
-            task = asyncio.create_task(self._resolve(zeroconf, service))
+            task = spawn(self._resolve(zeroconf, service))
             self._resolving[name] = task
             task.add_done_callback(lambda _: self._resolving.pop(name))
 
@@ -446,8 +441,3 @@ def _build_service(me: Announcement, address: str) -> AsyncServiceInfo:
         server=f"{label}.local.",
         parsed_addresses=[address],
     )
-
-
-def _log_task_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        _log.error("mDNS discovery stopped after an internal error", exc_info=error)

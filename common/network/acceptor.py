@@ -7,7 +7,7 @@ import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 
-from ..tasks import TaskSet
+from ..tasks import Job, TaskSet, spawn
 from .base import Address
 from .sockets import sockaddr_host
 
@@ -49,25 +49,27 @@ class Acceptor:
 
     def _start_accepting(self, listening: socket.socket) -> asyncio.Task[None]:
         """Start and return a task that accepts connections on `listening` and closes the socket when it ends."""
-        accepting = asyncio.ensure_future(self._accept(listening))
+        accepting = spawn(self._accept(listening))
         accepting.add_done_callback(lambda _: listening.close())
         return accepting
 
     async def _accept(self, listening: socket.socket) -> None:
         """Accept connections and start a handshake for each, until canceled."""
         loop = asyncio.get_running_loop()
+        job = Job("Accepting connections")
         while True:
-            try:
-                accepted, peername = await loop.sock_accept(listening)
-            except OSError as error:
-                self._on_refused("anybody", error)
-                await asyncio.sleep(ACCEPT_RETRY_S)
-                continue
-            if len(self._handshakes) >= self._handshakes_max:
-                self._on_refused(self._abort_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
-            self._handshakes[accepted] = sockaddr_host(peername)
-            self._tasks.start(self._run_handshake(accepted, sockaddr_host(peername)))
-            await asyncio.sleep(0)  # Yield, because sock_accept() does not while connections are pending.
+            async with job:
+                try:
+                    accepted, peername = await loop.sock_accept(listening)
+                except OSError as error:
+                    self._on_refused("anybody", error)
+                    await asyncio.sleep(ACCEPT_RETRY_S)
+                    continue
+                if len(self._handshakes) >= self._handshakes_max:
+                    self._on_refused(self._abort_oldest(), ConnectionAbortedError("too many concurrent handshakes"))
+                self._handshakes[accepted] = sockaddr_host(peername)
+                self._tasks.start(self._run_handshake(accepted, sockaddr_host(peername)))
+                await asyncio.sleep(0)  # Yield, because sock_accept() does not while connections are pending.
 
     def _abort_oldest(self) -> str:
         """Abort the oldest handshake and return its remote host."""

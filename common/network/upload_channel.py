@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...protocol import messages
+from ..tasks import spawn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -41,7 +42,7 @@ class UploadChannel:
             if await connection.request(messages.Ping(b"", 0), timeout_s) is not None:  # TCP keeps the order.
                 on_uploaded()
 
-        confirming = asyncio.ensure_future(confirm())
+        confirming = spawn(confirm())
         try:
             return await connection.request(request, timeout_s, (blob,), len(blob))
         finally:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ...common.tasks import TaskSet
+from ...common.tasks import TaskSet, start_call
 from ...protocol.errors import EdgeCacheError
 from .library_inputs import Failure, Hashed, ImageFile
 from .library_writer import LibraryWriter
@@ -105,7 +105,7 @@ class LibraryBuilder:
 
     def _start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Run `work` in a task whose exception ends the build."""
-        task = self._tasks.start(work)
+        task = self._tasks.add(start_call(work))
         task.add_done_callback(self._on_task_done)
         return task
 

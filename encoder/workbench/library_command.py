@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from ...common.escaping import echo, escape_controls
 from ...common.objectstore.factory import open_object_store
 from ...common.progress import ProgressBar
+from ...common.tasks import start_call
 from ...protocol.errors import EdgeCacheError
 from ..spec import Spec
 from .library import BuildStats, LibraryBuilder
@@ -84,7 +85,7 @@ async def _build_until_signal(
 ) -> BuildStats | signal.Signals:
     """Return the counters of the build, or the signal that has ended it."""
     builder = LibraryBuilder(objects, workers, partial(show_progress, bar), partial(_show_failure, bar))
-    build = asyncio.ensure_future(builder.build(images))
+    build = start_call(builder.build(images))
     received: list[signal.Signals] = []
 
     def stop(number: signal.Signals) -> None:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...common.extras import install_command
+from ...common.tasks import spawn
 from ...compat import aio
 from ...protocol.errors import EdgeCacheError, InvalidValue
 from .library_encoder import Entry, EntryEncoder, check_identity
@@ -165,7 +166,7 @@ def _join_build(job: _Job, worker: Any = None) -> Iterator[_WorkerBuild]:
     finally:
         build.tasks -= 1
         if not build.tasks:
-            build.expiry = asyncio.ensure_future(_expire(key))
+            build.expiry = spawn(_expire(key))
 
 
 async def _expire(key: tuple[str, str]) -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from ...common.tasks import consume_exception, offload_if_large
+from ...common.tasks import offload_if_large, start_call
 from ...protocol import payload as payloads
 from ...protocol.errors import EdgeCacheError, EncoderUnavailable, ImageError, InvalidValue
 from ...protocol.keys import EncoderIdentity, SearchableKey, digest_of
@@ -100,10 +100,9 @@ class EntryEncoder:
                 await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
             worker = await self._ensure_worker()
             check_identity(identity, (await worker.describe()).identity)
-            task = asyncio.ensure_future(worker.encode(image))
+            task = start_call(worker.encode(image))
             self._running[task] = len(image)
             task.add_done_callback(self._running.pop)
-            task.add_done_callback(consume_exception)
             if is_alone:
                 return await task
         return await task

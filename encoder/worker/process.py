@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common.tasks import spawn, start_call
 from ...compat import aio, python_command
 from ...protocol.errors import (
     EdgeCacheError,
@@ -85,7 +86,7 @@ class WorkerProcess:
         self._transport = transport
         self._stdin, self._stdout = protocol.stdin, protocol.stdout
         self._exit = protocol.exited
-        self._logging = asyncio.create_task(_log_lines(protocol.stderr))
+        self._logging = spawn(_log_lines(protocol.stderr))
         self._exit.add_done_callback(self._on_exit)
         self._shape = self._text_shape = (0, 0)
         self._request_ids = count()
@@ -205,7 +206,7 @@ class WorkerProcess:
 
     async def wait_for(self, event: asyncio.Event) -> None:
         """Wait for `event`. Raises `WorkerFailed` if the process exits first."""
-        waiter: asyncio.Future[Any] = asyncio.create_task(event.wait())
+        waiter: asyncio.Future[Any] = start_call(event.wait())
         try:
             await asyncio.wait([waiter, self._exit], return_when=asyncio.FIRST_COMPLETED)
         finally:

@@ -17,7 +17,7 @@ from ...common import private_node
 from ...common.discovery.address_book import AddressBook
 from ...common.private_node import Budget
 from ...common.resources import raise_descriptor_limit, trim_heap_periodically, tune_allocator
-from ...common.tasks import TaskSet
+from ...common.tasks import Job, TaskSet
 from ...compat import aio
 from ..node import Node
 from ..tiers.disk.capacity import CAPACITY_BYTES_MIN, extend_to_fit
@@ -174,10 +174,12 @@ async def _keep_house(stack: AsyncExitStack, node: Node, config: Config, data_di
         await aio.wait_for(has_merged.wait(), MERGE_WAIT_S)
 
 
-async def _repeat(job: Callable[[], Awaitable[None]]) -> None:
+async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
+    job = Job(work.__name__, POLL_S)
     while True:
-        await job()
-        await asyncio.sleep(POLL_S)
+        async with job:
+            await work()
+            await asyncio.sleep(POLL_S)
 
 
 def _choose_budget(config: Config, environment: Mapping[str, str], data_dir: Path | None) -> Budget:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from ...common.tasks import spawn
 from ...protocol import datagrams, messages
 from ...protocol.errors import RemoteProtocolError
 from .directory import TRACKED_MAX, Directory
@@ -133,7 +134,7 @@ class DirectorySync:
         while self._fetch_queue and len(self._fetching) < FETCHES_MAX:
             node = next(iter(self._fetch_queue))
             del self._fetch_queue[node]
-            self._fetching[node] = asyncio.ensure_future(self._fetch(node))
+            self._fetching[node] = spawn(self._fetch(node))
 
     async def _fetch(self, node: NodeId) -> None:
         """Fetch and apply the key list of `node`, then start the next queued fetch."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Job
 from ...protocol import messages
 from ..tiers.sweeps import PAUSE_S
 
@@ -27,11 +28,13 @@ async def list_keys_forever(journal: Journal, store: TieredStore, has_hidden_ent
         while has_hidden_entries() or store.disk_gate.is_withholding:  # noqa: ASYNC110
             await asyncio.sleep(HIDDEN_POLL_S)
         await _list_keys(journal, store)
+    job = Job("Listing keys")
     while True:
-        await asyncio.sleep(RECHECK_S)
-        entries = max(len(store.memory), len(store.disk.tier) if store.disk is not None else 0)
-        if journal.has_overflowed and entries < messages.HOLDINGS_MAX // 2:
-            await _list_keys(journal, store)
+        async with job:
+            await asyncio.sleep(RECHECK_S)
+            entries = max(len(store.memory), len(store.disk.tier) if store.disk is not None else 0)
+            if journal.has_overflowed and entries < messages.HOLDINGS_MAX // 2:
+                await _list_keys(journal, store)
 
 
 async def _list_keys(journal: Journal, store: TieredStore) -> None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import KeyMismatch, format_address
 from ...common.network.sockets import sockaddr_host
+from ...common.tasks import spawn
 from ...compat import aio
 from .connection_pool import SMALL_FLEET_MAX
 
@@ -134,7 +135,7 @@ class PeerBootstrapper:
         if self._check_joined(target):
             del self._targets[target.candidate.address]
         else:
-            target.task = asyncio.ensure_future(self._dial_until_joined(target))
+            target.task = spawn(self._dial_until_joined(target))
 
     def _match_member(self, candidate: PeerCandidate) -> bool:
         """Return whether `candidate` is this node or a member in the ring, and record a member's alternate address."""

@@ -12,6 +12,7 @@ import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ...common.tasks import spawn
 from ...protocol.errors import EncoderUnavailable
 from ...protocol.name_hints import can_have_name, mentions
 from .standby import StandbyEncoder
@@ -162,7 +163,7 @@ class LocalEncoders:
         deadlines = {}
         for encoder, is_unlimited in encoders.items():
             if encoder not in self._loads or self._loads[encoder].done():
-                self._loads[encoder] = asyncio.ensure_future(self._describe(encoder))
+                self._loads[encoder] = spawn(self._describe(encoder))
             overdue_at = self._wait_until.setdefault(encoder, now() + IDENTIFY_WAIT_S)
             deadlines[self._loads[encoder]] = math.inf if is_unlimited else overdue_at
         while not is_done() and (loads := {t: at for t, at in deadlines.items() if not t.done() and at > now()}):

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ...common.tasks import consume_exception
+from ...common.tasks import start_call
 from ...common.transfer_progress import TransferProgress, follow_progress
 from ...protocol.errors import EncoderOverloaded
 from .tickets import Callers
@@ -58,7 +58,7 @@ class Flights:
             request.options = request.options._replace(ticket=request.options.ticket._replace(callers=callers))
         progress = TransferProgress()
         with progress.collect():
-            task = asyncio.ensure_future(self._load(request))
+            task = start_call(self._load(request))
         flight = self._flights[identity] = _Flight(task, request, callers, progress)
         flight.task.add_done_callback(partial(self._finish, identity))
         return flight
@@ -76,6 +76,5 @@ class Flights:
             raise
 
     def _finish(self, identity: object, task: asyncio.Task[FoundFeatures | None]) -> None:
-        consume_exception(task)  # All callers may have left.
         if self._flights[identity].task is task:
             del self._flights[identity]

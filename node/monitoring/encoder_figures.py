@@ -14,6 +14,7 @@ from functools import cache
 from itertools import compress
 from typing import TYPE_CHECKING
 
+from ...common.tasks import spawn
 from ...protocol.monitoring import ENCODER_ROWS_MAX, Contents, EncoderFigures, EncoderReport
 from ..tiers.tier import group_by_encoder
 from .census import Census
@@ -94,7 +95,7 @@ class EncoderReporter:
         if self._counting is None or self._counting.done():
             if not self._is_small and self._now() < self._expires_at:
                 return
-            self._counting = asyncio.ensure_future(self._count())
+            self._counting = spawn(self._count())
         await asyncio.wait([self._counting], timeout=None if self._is_small else WAIT_S)
 
     async def _count(self) -> None:

@@ -172,6 +172,14 @@ def check_switched_off_disk(entries: int) -> Issue | None:
     return make_issue("disk", "The disk is switched off but has entries", cause, SWITCHED_OFF_REMEDY)
 
 
+def check_tasks(failures: Collection[str]) -> Issue | None:
+    """Return an issue if background work has stopped or keeps failing."""
+    if not failures:
+        return None
+    remedy = "Restart the node, and report the traceback in its log as a bug."
+    return make_issue("tasks", "Background work is failing", "; ".join(sorted(set(failures))), remedy)
+
+
 def check_write_log(error: str | None) -> Issue | None:
     """Return an issue if tombstones cannot be saved because of `error`."""
     remedy = "Make the data directory writable and free some space there. Until then, only a peer can save a delete."

@@ -11,6 +11,7 @@ import random
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Job
 from ...compat import aio
 from ...protocol import messages
 
@@ -40,17 +41,19 @@ class AbsenceReviewer:
         self._has_departure.set()
 
     async def run(self) -> None:
+        job = Job("Reviewing absent members")
         while True:
-            with suppress(TimeoutError):
-                async with aio.timeout(INTERVAL_S):
-                    await self._has_departure.wait()
-            if self._has_departure.is_set():
-                self._has_departure.clear()
-                for delay_s in DELAYS_S:
-                    await asyncio.sleep(delay_s)
+            async with job:
+                with suppress(TimeoutError):
+                    async with aio.timeout(INTERVAL_S):
+                        await self._has_departure.wait()
+                if self._has_departure.is_set():
+                    self._has_departure.clear()
+                    for delay_s in DELAYS_S:
+                        await asyncio.sleep(delay_s)
+                        await self._review()
+                elif self._known.absent():
                     await self._review()
-            elif self._known.absent():
-                await self._review()
 
     async def _review(self) -> None:
         self._known.review()

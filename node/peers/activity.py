@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from ...common.tasks import start_call
+
 if TYPE_CHECKING:
     from ...protocol.messages import Activity
     from ..discovery.node_id import NodeId
@@ -33,7 +35,7 @@ class ActivityCollector:
         now = self._now()
         if self._responses is None or self._responses.cancelled() or now - self._fetched_at >= CACHE_TTL_S:
             self._fetched_at = now
-            self._responses = asyncio.ensure_future(self._fetch(nodes[:PEERS_MAX]))
+            self._responses = start_call(self._fetch(nodes[:PEERS_MAX]))
         return await asyncio.shield(self._responses)
 
     async def _fetch(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...common.tasks import spawn
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
@@ -41,7 +43,7 @@ class OfferPoller:
         now = self._now()
         for node in nodes:
             if (node, encoder) not in self._polls and not self._offers.latest(node, encoder, now - POLL_INTERVAL_S):
-                self._polls[node, encoder] = _Poll(asyncio.ensure_future(self._poll(node, encoder)), now)
+                self._polls[node, encoder] = _Poll(spawn(self._poll(node, encoder)), now)
 
     async def wait(self, nodes: Sequence[NodeId], encoder: bytes, until: float) -> None:
         """Wait for the `nodes` that have no current offer, but only briefly once one of them accepts images."""

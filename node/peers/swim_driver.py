@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ...common.tasks import TaskSet
+from ...common.tasks import Job, TaskSet
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Probe, ProbeAck
 from ...protocol.errors import RemoteProtocolError
@@ -39,7 +39,6 @@ TCP_PINGS_MAX = 16
 PUSH_PULLS_MAX = 4
 PUSH_PULL_TIMEOUT_S = 2.0
 STATE_PAGES_MAX = 4  # A message holds about 450 members.
-ERROR_LOG_INTERVAL_S = 60.0
 
 _CARRIES_KEY_LIST = (Probe, ProbeAck)
 
@@ -86,7 +85,7 @@ class SwimDriver:
         self._timer_at = math.inf
         self._probe_at = math.inf
         self._gossip_at = math.inf
-        self._next_error_log_at = 0.0
+        self._job = Job("Probing and gossip")
         self._tasks: TaskSet[None] = TaskSet()
         self._tcp_pings: set[NodeId] = set()
         self._push_pulls: set[NodeId] = set()
@@ -135,15 +134,9 @@ class SwimDriver:
         """Run one protocol round and rearm the timer, even if the round raises."""
         now = self._loop.time()
         self._timer, self._timer_at = None, math.inf
-        try:
+        with self._job:
             self._run_round(now)
-        except Exception:
-            if now >= self._next_error_log_at:
-                self._next_error_log_at = now + ERROR_LOG_INTERVAL_S
-                _log.exception("a probe and gossip round failed; retrying in the next round")
-            self._schedule(not_before=now + PROBE_INTERVAL_S)
-        else:
-            self._schedule()
+        self._schedule(not_before=now + PROBE_INTERVAL_S if self._job.has_failed else 0.0)
 
     def _run_round(self, now: float) -> None:
         """Send the probes and gossip that are due, and process expired timeouts."""

@@ -9,6 +9,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
 
+from ...common.tasks import start_call
 from ...compat import aio
 from ...protocol.errors import CorruptPayload
 from ...protocol.payload import Payload, parse
@@ -85,7 +86,7 @@ async def finish_erasure(store: TieredStore) -> None:
     if store.sweeps.active or disk.unerased_bytes:  # Otherwise, the disk is closed at once.
         _log.info("saving the disk's state before finishing the erasure")
         await disk.checkpoint()
-    erasure = asyncio.ensure_future(store.sweeps.wait_until_erased())
+    erasure = start_call(store.sweeps.wait_until_erased())
     try:
         is_slow = False
         while not (await asyncio.wait([erasure], timeout=ERASURE_REPORT_S if is_slow else ERASURE_REPORT_S / 10))[0]:

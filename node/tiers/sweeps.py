@@ -154,7 +154,7 @@ class SweepRunner:
         self.active[sweep] = steps
         self._advance(sweep, SLICE_KEYS)
         if sweep in self.active:
-            self._tasks.start(self._run(sweep))
+            self._tasks.start(self._run(sweep), is_permanent=True)
 
     def hides(self, key: bytes, entry_version: EntryVersion) -> bool:
         """Return whether a stored entry is waiting to be deleted."""

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ...common.tasks import Job
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.links import stays_at_site
@@ -89,35 +90,39 @@ class Uploader:
         await self._files.save(self._backlog)
 
     async def _save_periodically(self) -> None:
+        job = Job("Saving the upload backlog")
         while True:
-            await asyncio.sleep(SAVE_S)
-            self._backlog.age(self._now())
-            if self._backlog.has_changes:
-                await self._files.save(self._backlog)
+            async with job:
+                await asyncio.sleep(SAVE_S)
+                self._backlog.age(self._now())
+                if self._backlog.has_changes:
+                    await self._files.save(self._backlog)
 
     async def _run_worker(self, number: int, ready: Iterable[asyncio.Event]) -> None:
         for event in ready:
             await event.wait()
         cloud = self._cloud
+        job = Job("Uploading")
         while True:
-            if not len(self._backlog):
-                await cloud.wait_for_fill()
-                continue
-            may_upload = cloud.upload_link.is_available and (number == 0 or not cloud.read_link.is_reading)
-            fill = await self._take() if may_upload else None
-            if fill is None:
-                with suppress(TimeoutError):
-                    await aio.wait_for(cloud.wait_for_fill(), RETRY_S)
-                continue
-            is_done = False
-            try:
-                is_done = await self._upload(fill)
-            finally:
-                if is_done:
-                    self._backlog.finish(fill)
-                else:
-                    self._backlog.put_back(fill)
-            await asyncio.sleep(0 if is_done else RETRY_S)
+            async with job:
+                if not len(self._backlog):
+                    await cloud.wait_for_fill()
+                    continue
+                may_upload = cloud.upload_link.is_available and (number == 0 or not cloud.read_link.is_reading)
+                fill = await self._take() if may_upload else None
+                if fill is None:
+                    with suppress(TimeoutError):
+                        await aio.wait_for(cloud.wait_for_fill(), RETRY_S)
+                    continue
+                is_done = False
+                try:
+                    is_done = await self._upload(fill)
+                finally:
+                    if is_done:
+                        self._backlog.finish(fill)
+                    else:
+                        self._backlog.put_back(fill)
+                await asyncio.sleep(0 if is_done else RETRY_S)
 
     async def _take(self) -> WaitingFill | None:
         """Return the oldest fill that may be uploaded now, or None."""

@@ -13,6 +13,7 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
+from ...common.tasks import spawn
 from ...compat import aio
 from ...node.peers.inconclusive import InconclusiveMiss
 from ...node.peers.peers import WRITE_LIMIT_S
@@ -111,7 +112,7 @@ class HistoryChecker:
                 first_write = len(workload.writes)
                 if self._fleet.has_cloud and (not other_site.uploads or self._rng.random() < 0.5):
                     await other_site.upload_after_a_clear()
-                load = asyncio.ensure_future(workload.generate())
+                load = spawn(workload.generate())
                 await asyncio.sleep(3)
                 chosen = self._rng.sample(names, min(len(names), self._rng.randint(1, 2)))
                 await asyncio.gather(*map(faults.inject, chosen))

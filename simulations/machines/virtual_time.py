@@ -237,10 +237,33 @@ def hour_of_the_day() -> int:
 
 
 def run(main: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine on a new `VirtualTimeLoop` and return its result, like `asyncio.run`."""
+    """Run a coroutine on a new `VirtualTimeLoop` and return its result, like `asyncio.run`.
+
+    The first exception of a background task or a callback ends the run, and is raised here.
+    """
     with aio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        result: _T = runner.run(main)
+        result: _T = runner.run(_run_until_failure(main))
     return result
+
+
+async def _run_until_failure(main: Coroutine[Any, Any, _T]) -> _T:
+    task = asyncio.current_task()
+    assert task is not None
+    errors: list[BaseException] = []
+
+    def fail(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        loop.default_exception_handler(context)
+        # Reports about a future come from the garbage collector, whose timing no seed determines.
+        if not errors and "exception" in context and "future" not in context:
+            errors.append(context["exception"])
+            task.cancel()
+
+    task.get_loop().set_exception_handler(fail)
+    try:
+        return await main
+    finally:
+        if errors:
+            raise errors[0] from errors[0].__cause__
 
 
 def in_virtual_time(test: Callable[_P, Coroutine[Any, Any, None]]) -> Callable[_P, None]:

@@ -11,6 +11,7 @@ import asyncio
 import random
 from collections.abc import Sequence
 
+from ...common.tasks import start_call
 from ..consistency.fault_table import Checker, faults_for
 from ..machines import virtual_time
 from .findings import Findings
@@ -64,7 +65,7 @@ class PromiseChecker:
         site, workload = self._site, self._workload
         plan = self._rounds.plan(is_enough=lambda devices: site.count_promised(devices) >= len(workload.images))
         count = (site.count_promised(plan.staying) - len(workload.images)) // remaining
-        watching = asyncio.ensure_future(workload.health.run())
+        watching = start_call(workload.health.run())
         injections = [self._rounds.inject(each, workload.list_anywhere) for each in plan.injections]
         await asyncio.gather(workload.run(count, plan.duration_s, plan.victims[0]), *injections)
         if not watching.cancel():

@@ -8,8 +8,82 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from edgecache.common.tasks import INLINE_BYTES_MAX, TaskSet, offload_if_large, race_staggered
-from edgecache.simulations.machines.virtual_time import in_virtual_time
+from edgecache.common.tasks import (
+    INLINE_BYTES_MAX,
+    REPORT_INTERVAL_S,
+    Job,
+    TaskSet,
+    lasting_failures,
+    offload_if_large,
+    race_staggered,
+    spawn,
+    start_call,
+)
+from edgecache.simulations.machines.virtual_time import in_virtual_time, run
+
+
+async def fail():
+    raise RuntimeError("a bug")
+
+
+def collect_reports():
+    reports = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(str(context["exception"])))
+    return reports
+
+
+@pytest.mark.parametrize("is_permanent", [False, True])
+@in_virtual_time
+async def test_failed_task_is_reported_but_lasts_only_if_it_is_permanent(is_permanent):
+    reports = collect_reports()
+    tasks = [spawn(work, is_permanent=is_permanent) for work in (fail(), asyncio.sleep(0), asyncio.sleep(9))]
+    tasks[-1].cancel()
+    await asyncio.wait(tasks)
+    assert reports == ["a bug"]
+    assert list(lasting_failures().values()) == ["fail stopped: RuntimeError('a bug')"] * is_permanent
+
+
+@in_virtual_time
+async def test_failed_call_is_left_to_its_caller():
+    reports = collect_reports()
+    with pytest.raises(RuntimeError, match="a bug"):
+        await start_call(fail())
+    assert reports == []
+
+
+@in_virtual_time
+async def test_failure_of_a_job_lasts_from_its_repetition_until_a_success():
+    collect_reports()
+    job = Job("Expiry")
+    await job.run(fail)
+    assert not lasting_failures()
+    await job.run(fail)
+    assert list(lasting_failures().values()) == ["Expiry keeps failing: RuntimeError('a bug')"]
+    await job.run(partial(asyncio.sleep, 0))
+    assert not lasting_failures()
+
+
+@pytest.mark.parametrize("fails_every", [1, 2])
+@in_virtual_time
+async def test_failing_loop_neither_spins_nor_floods_the_log(fails_every):
+    reports = collect_reports()
+    job = Job("Expiry", retry_s=REPORT_INTERVAL_S / 100)
+    for number in range(150 * fails_every):
+        async with job:
+            if number % fails_every == 0:
+                await fail()
+    assert asyncio.get_running_loop().time() == 1.5 * REPORT_INTERVAL_S
+    assert len(reports) == 2
+
+
+@pytest.mark.parametrize("work", [fail, lambda: Job("Expiry").run(fail)])
+def test_background_failure_ends_a_simulation(work):
+    async def simulate():
+        spawn(work())
+        await asyncio.Event().wait()
+
+    with pytest.raises(RuntimeError, match="a bug"):
+        run(simulate())
 
 
 @in_virtual_time

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from ....common.tasks import spawn
 from ....compat import aio
 from ....protocol import messages
 from ....protocol.errors import EdgeCacheError
@@ -149,7 +150,7 @@ class ClientLeases:
                 group = keys[start : start + CONCURRENT_REQUESTS]
                 await asyncio.gather(*(self._wait(key, owners[key], deadline, is_stalled.set) for key in group))
 
-        tasks = [asyncio.ensure_future(call) for call in (wait_in_groups(), is_stalled.wait())]
+        tasks = [spawn(call) for call in (wait_in_groups(), is_stalled.wait())]
         try:
             await asyncio.wait(tasks, timeout=deadline - self._now(), return_when=asyncio.FIRST_COMPLETED)
         finally:

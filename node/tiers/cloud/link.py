@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import ObjectStoreError, RequestRejected
+from ....common.tasks import Job, start_call
 from ....common.transfer_progress import TransferProgress
 from ....compat import aio
 from .backend import READ_TIMEOUT_S, LibraryLoading, Operation
@@ -72,7 +73,7 @@ class CloudLink:
             raise ObjectStoreError("Requests to the cloud are paused because it has failed too often.")
         progress = TransferProgress()
         with progress.collect():
-            task = asyncio.ensure_future(request)
+            task = start_call(request)
         self._reads += 1
         try:
             done = await progress.wait(task, SLOW_READ_S)
@@ -100,20 +101,22 @@ class CloudLink:
 
     async def watch(self, probe: Callable[[Operation], Awaitable[None]]) -> None:
         """Use each trial that no request claims for a `probe`, so that an idle node recovers. Runs until canceled."""
+        job = Job("Probing the cloud")
         while True:
-            if not self.is_degraded:
-                self._has_failed.clear()
-                await self._has_failed.wait()
-            elif self._now() >= self._probe_at and self.breaker.try_acquire(self._now()):
-                try:
-                    async with aio.timeout(SLOW_READ_S):
-                        await probe(self.operation)
-                except Exception as error:
-                    self.record_failure(error)
+            async with job:
+                if not self.is_degraded:
+                    self._has_failed.clear()
+                    await self._has_failed.wait()
+                elif self._now() >= self._probe_at and self.breaker.try_acquire(self._now()):
+                    try:
+                        async with aio.timeout(SLOW_READ_S):
+                            await probe(self.operation)
+                    except Exception as error:
+                        self.record_failure(error)
+                    else:
+                        self.record_success()
                 else:
-                    self.record_success()
-            else:
-                await asyncio.sleep(PROBE_DELAY_S / 3)
+                    await asyncio.sleep(PROBE_DELAY_S / 3)
 
     def record_failure(self, error: Exception) -> None:
         """Report a failure to the circuit breaker.

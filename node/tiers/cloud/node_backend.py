@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ....common.network.peer_connection import dial
 from ....common.objectstore.base import ObjectStoreError
+from ....common.tasks import spawn, start_call
 from ....compat import aio
 from ....protocol import messages
 from ....protocol.errors import CorruptPayload, InvalidValue
@@ -170,7 +171,7 @@ class NodeBackend:
     async def _send_delete(self, request: messages.Drop) -> int:
         """Send a delete request and return the number of entries deleted."""
         timeout_s = BULK_DELETE_TIMEOUT_S if request.encoders else WRITE_TIMEOUT_S
-        pings = asyncio.ensure_future(_keep_alive(await self._ensure_connected()))
+        pings = spawn(_keep_alive(await self._ensure_connected()))
         try:
             return self._parse_count(await self._request(request, timeout_s))
         finally:
@@ -197,9 +198,7 @@ class NodeBackend:
         idle_since = loop.time()
         nbytes = len(blob) if blob is not None else 0
         parts = (blob,) if blob is not None else ()
-        task = asyncio.ensure_future(
-            connection.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key))
-        )
+        task = start_call(connection.request(request, timeout_s, parts, nbytes, partial(self._save_partial, key)))
         try:
             while not task.done():
                 state = connection.protocol.connection
@@ -227,7 +226,7 @@ class NodeBackend:
         if self._connection is not None and self._connection.protocol.is_open:
             return self._connection
         if self._dial_task is None:
-            self._dial_task = asyncio.ensure_future(self._dial())
+            self._dial_task = start_call(self._dial())
             self._dial_task.add_done_callback(self._on_dial_done)
         return await asyncio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
 
@@ -244,8 +243,6 @@ class NodeBackend:
     def _on_dial_done(self, task: asyncio.Task[PeerConnection]) -> None:
         """Clear the finished connection attempt so that another can start."""
         self._dial_task = None
-        if not task.cancelled():
-            task.exception()  # Mark the exception as retrieved in case the caller was canceled.
 
     def _reject_response(self, response: ResponseReceived) -> ObjectStoreError:
         """Abort the connection after an unexpected response, and return the error to raise."""

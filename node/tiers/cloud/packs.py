@@ -19,7 +19,7 @@ from ....common.objectstore.base import AccessDenied
 from ....common.objectstore.download import download
 from ....common.objectstore.pack_reader import list_packs
 from ....common.objectstore.pack_table import ROW, PackLocation
-from ....common.tasks import TaskSet
+from ....common.tasks import TaskSet, start_call
 from ....protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ....protocol.payload import PAYLOAD_BYTES_MAX
 from .backend import WRITE_TIMEOUT_S, LibraryLoading
@@ -150,7 +150,7 @@ class PackCatalog:
         self._tables.record_request(encoder)
         tombstones = self._tombstones.get(encoder)
         if encoder not in self._refreshes and (tombstones is None or self._now() - tombstones.listed_at > REFRESH_S):
-            task = self._refreshes[encoder] = asyncio.ensure_future(self._refresh(encoder))
+            task = self._refreshes[encoder] = start_call(self._refresh(encoder))
             task.add_done_callback(lambda done: self._on_refresh_done(encoder, done))
         return self._refreshes.get(encoder)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from ....common.heap import release_free_memory
 from ....common.objectstore.pack_reader import read_index
 from ....common.objectstore.pack_table import ROW, PackLocation, PackTable
+from ....common.tasks import spawn
 from ....protocol.errors import CorruptPayload
 
 if TYPE_CHECKING:
@@ -127,7 +128,7 @@ class TableLoader:
             library.lacking_room = None
         if self._has_work(library):
             library.loading_since = self._now()
-            library.loading = asyncio.ensure_future(self._load(library))
+            library.loading = spawn(self._load(library))
         else:
             library.error = ""
 
@@ -233,7 +234,7 @@ class TableLoader:
         if self._files is not None:
             self._unsaved.add(encoder)
             if self._saving is None or self._saving.done():
-                self._saving = asyncio.ensure_future(self._save(self._files))
+                self._saving = spawn(self._save(self._files))
 
     async def _save(self, files: TableFiles) -> None:
         while self._unsaved:

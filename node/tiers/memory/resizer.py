@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from ....common.tasks import Job
 from .memory_store import MemoryStore
 from .pressure import MemoryReading, PressureController
 
@@ -54,19 +55,14 @@ class MemoryResizer:
             await self._shrink_to_fit()
 
     async def watch(self) -> None:
-        """Poll memory usage and resize the store until canceled. Errors are logged and do not stop the loop."""
+        """Poll memory usage and resize the store until canceled."""
         if self._read is None:
             return
-        has_failed = False
+        job = Job("Resizing the memory tier")
         while True:
-            try:
+            async with job:
                 await self._apply_reading(self._read())
-                has_failed = False
-            except Exception:
-                if not has_failed:  # Log only the first of consecutive failures.
-                    _log.exception("The memory tier cannot adapt to the available memory.")
-                has_failed = True
-            await asyncio.sleep(self.pressure.poll_interval_s)
+                await asyncio.sleep(self.pressure.poll_interval_s)
 
     async def _apply_reading(self, reading: MemoryReading) -> None:
         """Resize the store in response to one memory reading."""
