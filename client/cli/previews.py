@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from ...common.bounded_dict import BoundedDict
 from ...compat import aio
 from ...encoder.images.decoding import decode_image
 from ...encoder.images.draft import DRAFT_MARGIN
@@ -32,17 +33,14 @@ class Previews:
     """Finds pictures by digest. Paths come only from the results that `remember` has seen."""
 
     def __init__(self) -> None:
-        self._labels: OrderedDict[str, Sequence[ImageLabel]] = OrderedDict()
+        self._labels: BoundedDict[str, Sequence[ImageLabel]] = BoundedDict(RESULTS_MAX)
         self._cache: OrderedDict[tuple[str, str], bytes] = OrderedDict()
         self._cached_bytes = 0
         self._slots = asyncio.Semaphore(RENDERS_MAX)
 
     def remember(self, results: Iterable[SimilarImage]) -> None:
         for result in results:
-            self._labels[result.digest] = result.labels
-            self._labels.move_to_end(result.digest)
-        while len(self._labels) > RESULTS_MAX:
-            self._labels.popitem(last=False)
+            self._labels.renew(result.digest, result.labels)
 
     async def render(self, digest: str, size: str) -> bytes | str:
         """Return a JPEG of the result with `digest` in one of the `SIDES`, or else the reason why there is none."""

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from ...common.bounded_dict import BoundedDict
 from ...common.variables import PREFIX
 from .. import environment
 from ..defaults import DefaultTimeout
@@ -24,7 +25,7 @@ _VARIABLES: Final = (
     environment.URL, environment.TOKEN, environment.AUTOSTART, f"{PREFIX}DISK", "HOME", "XDG_DATA_HOME",
 )  # fmt: skip
 
-_clients: dict[object, SyncClient] = {}
+_clients: BoundedDict[object, SyncClient] = BoundedDict(CLIENTS_MAX)
 _lock = ProcessLock()
 
 
@@ -48,8 +49,6 @@ def get_shared_client(
         if client is None:
             client = SyncClient(url, timeout_s=timeout_s, cluster_key=cluster_key, token=token, namespace=namespace)
         _clients[key] = client
-        if len(_clients) > CLIENTS_MAX:
-            del _clients[next(iter(_clients))]
     return client
 
 

@@ -8,8 +8,10 @@ be decrypted. Failures are therefore logged only if the same sender does not aut
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, deque
+from collections import deque
 from typing import TYPE_CHECKING
+
+from ..bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
     from .base import Address
@@ -25,7 +27,7 @@ class AuthFailureFilter:
 
     def __init__(self) -> None:
         self._pending: deque[tuple[float, Address, str]] = deque(maxlen=PENDING_MAX)  # Port 0 marks a handshake.
-        self._authenticated_at: OrderedDict[Address, float] = OrderedDict()
+        self._authenticated_at: BoundedDict[Address, float] = BoundedDict(MEMBERS_MAX)
 
     @property
     def has_pending(self) -> bool:
@@ -48,10 +50,7 @@ class AuthFailureFilter:
 
     def record_datagram_success(self, now: float, sender: Address) -> None:
         """Record an authentic datagram from `sender`, which cancels its failures within the grace period."""
-        self._authenticated_at[sender] = now
-        self._authenticated_at.move_to_end(sender)
-        if len(self._authenticated_at) > MEMBERS_MAX:
-            self._authenticated_at.popitem(last=False)
+        self._authenticated_at.renew(sender, now)
 
     def pop_unexplained(self, now: float) -> list[tuple[str, str]]:
         """Remove the failures whose grace period has ended, and return (host, reason) for those to be logged."""

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import secrets
 import struct
-from collections import OrderedDict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -23,6 +22,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from ..bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
     from .base import Address, DatagramSocket
@@ -41,7 +42,7 @@ class DatagramCipher:
         self._salt = secrets.token_bytes(SALT_BYTES)
         self._counter = 0
         self._send_cipher = self._derive_cipher(self._salt)
-        self._receive_ciphers: OrderedDict[bytes, ChaCha20Poly1305] = OrderedDict()
+        self._receive_ciphers: BoundedDict[bytes, ChaCha20Poly1305] = BoundedDict(SENDERS_MAX)
 
     def encrypt(self, data: bytes) -> bytes:
         """Encrypt `data` and return it with the header and authentication tag."""
@@ -65,8 +66,6 @@ class DatagramCipher:
             return None
         if is_new:
             self._receive_ciphers[salt] = cipher
-            if len(self._receive_ciphers) > SENDERS_MAX:
-                self._receive_ciphers.popitem(last=False)
         else:
             self._receive_ciphers.move_to_end(salt)
         return data
@@ -81,7 +80,9 @@ class Keyring:
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         self._ciphers = [DatagramCipher(key) for key in keys]
-        self._peer_ciphers: OrderedDict[Address, DatagramCipher] = OrderedDict()  # The key that each peer last used.
+        self._peer_ciphers: BoundedDict[Address, DatagramCipher] = BoundedDict(
+            SENDERS_MAX
+        )  # The key that each peer last used.
 
     def encrypt(self, data: bytes, address: Address) -> list[bytes]:
         """Encrypt `data` with the key that the peer at `address` uses.
@@ -97,8 +98,6 @@ class Keyring:
             if (data := cipher.decrypt(datagram)) is not None:
                 if len(self._ciphers) > 1:
                     self._peer_ciphers[address] = cipher
-                    if len(self._peer_ciphers) > SENDERS_MAX:
-                        self._peer_ciphers.popitem(last=False)
                 return data
         return None
 

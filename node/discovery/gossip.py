@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import xxhash
 
+from ...common.bounded_dict import BoundedDict
 from ...common.discovery.candidates import PeerCandidate
 from ...protocol import datagrams, messages
 from ...protocol.datagrams import Alive, DatagramMessage, EncoderRumor, Gone, Rumor, Suspected, VersionRumor
@@ -87,8 +88,8 @@ class Gossip:
         self._compared_digest = b""
         self._changed_at = 0.0
         self._push_pull_at = 0.0
-        self._push_pull_digests: dict[NodeId, tuple[bytes, bytes]] = {}
-        self._seen_rumors: dict[int, None] = {}
+        self._push_pull_digests: BoundedDict[NodeId, tuple[bytes, bytes]] = BoundedDict(MEMBERS_MAX)
+        self._seen_rumors: BoundedDict[int, None] = BoundedDict(SEEN_RUMORS_MAX)
         self._reaped_count = 0
         self._backlog: deque[messages.Member] = deque(maxlen=MERGE_BACKLOG_MAX)
         self._has_joined = False
@@ -236,8 +237,6 @@ class Gossip:
             # A repeated `Alive` rumor about a known member has no effect.
             if isinstance(rumor, Alive) and self._membership.get(rumor.id) is not None:
                 self._seen_rumors[hashed] = None
-        while len(self._seen_rumors) > SEEN_RUMORS_MAX:
-            del self._seen_rumors[next(iter(self._seen_rumors))]
         return result
 
     def merge_rumors(self, now: float, rumors: Sequence[Rumor]) -> MergeResult:
@@ -365,10 +364,7 @@ class Gossip:
 
     def record_push_pull(self, node: NodeId, remote_digest: bytes) -> None:
         """Record a completed push/pull with `node`, so that a remaining difference does not trigger another."""
-        self._push_pull_digests.pop(node, None)
-        self._push_pull_digests[node] = (self.digest(), remote_digest)
-        while len(self._push_pull_digests) > MEMBERS_MAX:
-            del self._push_pull_digests[next(iter(self._push_pull_digests))]
+        self._push_pull_digests.renew(node, (self.digest(), remote_digest))
 
 
 def may_be_truncated(state: messages.State) -> bool:

@@ -15,11 +15,12 @@ import shutil
 import tempfile
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...common.bounded_dict import BoundedDict
 from ...common.escaping import csv_cell
 from ...protocol.function_encoders import holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
@@ -62,8 +63,8 @@ class AccessRecorder:
         """`size_of` returns the size of the entry that this node stores under a packed key, or 0."""
         self._log = log
         self._size_of = size_of
-        self._missed: OrderedDict[bytes, None] = OrderedDict()  # Packed keys.
-        self._unsized: OrderedDict[bytes, _EntrySize] = OrderedDict()  # By packed key.
+        self._missed: BoundedDict[bytes, None] = BoundedDict(MISSED_MAX)  # Packed keys.
+        self._unsized: BoundedDict[bytes, _EntrySize] = BoundedDict(MISSED_MAX)  # By packed key.
         self._bookkeeping: deque[int] = deque(maxlen=MISSED_MAX)  # Sizes that no row includes yet.
 
     def record_requests(self, digests: Iterable[bytes], encoder: EncoderIdentity) -> None:
@@ -76,8 +77,6 @@ class AccessRecorder:
         if nbytes := self._size_of(key):
             return _EntrySize(nbytes)
         size = self._unsized.setdefault(key, _EntrySize())
-        if len(self._unsized) > MISSED_MAX:
-            self._unsized.popitem(last=False)
         return size
 
     def record_size(self, key: bytes, nbytes: int) -> None:
@@ -96,8 +95,6 @@ class AccessRecorder:
             return
         self.record_requests(digests, encoder)
         self._missed.update(dict.fromkeys(digest + encoder.digest for digest in digests))
-        while len(self._missed) > MISSED_MAX:
-            self._missed.popitem(last=False)
 
     def record_fill(self, payload: Payload) -> None:
         """Record the miss of a cached function with several arguments when its result arrives.

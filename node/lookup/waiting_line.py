@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
+from ...common.bounded_dict import BoundedDict
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from random import Random
@@ -91,7 +93,7 @@ class WaitingLine:
         self._rng = rng
         self._served = 0
         self._last_served: dict[tuple[int, bool], int] = {}  # By group.
-        self._cameras: dict[int, int] = {}  # When each was last served, oldest first.
+        self._cameras: BoundedDict[int, int] = BoundedDict(CAMERAS_MAX)  # When each was last served, oldest first.
         self._refused: set[int] = set()  # The cameras that have been refused since.
         # By whether the caller had a deadline. Those that keep theirs are not doubted because others have none.
         self._departures = {False: _Departures(), True: _Departures()}
@@ -107,10 +109,7 @@ class WaitingLine:
         self._served += 1
         self._last_served[_group_of(place, self.is_losing_callers(now))] = self._served
         self._refused.discard(place.ticket.camera)
-        self._cameras.pop(place.ticket.camera, None)
-        self._cameras[place.ticket.camera] = self._served
-        if len(self._cameras) > CAMERAS_MAX:
-            del self._cameras[next(iter(self._cameras))]
+        self._cameras.renew(place.ticket.camera, self._served)
 
     def record_refusal(self, place: Place) -> None:
         if len(self._refused) >= CAMERAS_MAX:

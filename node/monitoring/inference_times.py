@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from ...common.bounded_dict import BoundedDict
 from ...protocol.monitoring import INFERENCE_S_MAX, INFERENCE_TIMES_MAX
 
 WINDOW = 1024  # A whole batch must fit, because its first result is charged with all of its time.
@@ -26,7 +27,7 @@ class InferenceTimes:
 
     def __init__(self) -> None:
         self._adopted: dict[bytes, float] = {}
-        self._measured: dict[bytes, _Measurements] = {}
+        self._measured: BoundedDict[bytes, _Measurements] = BoundedDict(INFERENCE_TIMES_MAX)
 
     def record(self, encoder: bytes, started: float, ended: float) -> None:
         """Record one inference. Time that overlaps the previous one was spent in a queue or a batch, and is skipped."""
@@ -40,8 +41,6 @@ class InferenceTimes:
         measured.samples.append(min(ended - max(started, measured.busy_until), INFERENCE_S_MAX))
         measured.busy_until = ended
         self._measured[encoder] = measured
-        if len(self._measured) > INFERENCE_TIMES_MAX:
-            del self._measured[next(iter(self._measured))]
 
     def adopt(self, times_s: Mapping[bytes, float]) -> None:
         """Use `times_s` for the encoders that this node has not measured since it started."""

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...common.bounded_dict import BoundedDict
 from ...compat import StrEnum
 
 if TYPE_CHECKING:
@@ -139,9 +140,9 @@ class OfferTable:
     def __init__(self, me: NodeId, costs: CostModel) -> None:
         self._me = me
         self._costs = costs
-        self._offers: dict[tuple[NodeId, bytes], _OfferEntry] = {}
+        self._offers: BoundedDict[tuple[NodeId, bytes], _OfferEntry] = BoundedDict(OFFERS_MAX)
         self._assignments: dict[tuple[NodeId, bytes], list[Assignment]] = {}
-        self._uploads: dict[NodeId, _UploadSample] = {}
+        self._uploads: BoundedDict[NodeId, _UploadSample] = BoundedDict(OFFERS_MAX)
 
     # Offers
 
@@ -149,8 +150,6 @@ class OfferTable:
         """Record the `offer` of `node` for the encoder whose digest is `encoder`."""
         previous = self._offers.pop((node, encoder), None)
         self._offers[node, encoder] = _OfferEntry(offer, now, previous.avoided_until if previous else -math.inf)
-        if len(self._offers) > OFFERS_MAX:
-            del self._offers[next(iter(self._offers))]
 
     def latest(self, node: NodeId, encoder: bytes, since: float) -> Offer | None:
         """Return the latest offer of `node` for `encoder`, or None if there is none as recent as `since`."""
@@ -205,10 +204,7 @@ class OfferTable:
             return
         assignment.uploaded_at, node = now, assignment.estimate.node
         elapsed_s = max(0.0, now - assignment.started_at - self._costs.round_trip_s(node))
-        self._uploads.pop(node, None)
-        self._uploads[node] = _UploadSample(elapsed_s / assignment.upload_bytes, now)
-        if len(self._uploads) > OFFERS_MAX:
-            del self._uploads[next(iter(self._uploads))]
+        self._uploads.renew(node, _UploadSample(elapsed_s / assignment.upload_bytes, now))
 
     def record_finish(self, now: float, assignment: Assignment) -> None:
         """Stop counting an image that has finished or been abandoned."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import numpy as np
 
+from ....common.bounded_dict import BoundedDict
 from ....protocol.errors import InvalidValue
 from .thumbnails import make_thumbnail
 
@@ -43,7 +44,7 @@ class Region:
         """The box used for the last frame. This is an earlier box if the requested one was nearly identical."""
         self._stream = stream
         # Recent boxes, least recently used first, and what their surroundings looked like at first.
-        self._boxes: dict[Box, Thumbnail | None] = {}
+        self._boxes: BoundedDict[Box, Thumbnail | None] = BoundedDict(_BOXES_MAX)
 
     @property
     def stats(self) -> ReuseStats:
@@ -62,8 +63,6 @@ class Region:
                 del self._boxes[crop]
             crop = requested
         self._boxes[crop] = self._boxes.pop(crop, None) or await _view_surroundings(image, crop)
-        if len(self._boxes) > _BOXES_MAX:
-            del self._boxes[next(iter(self._boxes))]
         self.box = crop
         return await self._stream.encode(_crop(image, crop))
 

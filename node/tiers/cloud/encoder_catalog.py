@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from ....common.bounded_dict import BoundedDict
 from ....common.objectstore import names
 from ....common.objectstore.base import AccessDenied
 from ....common.objectstore.download import download
@@ -40,7 +41,7 @@ class EncoderCatalog:
         self._objects = objects
         self._now = now
         self._identities: dict[bytes, EncoderIdentity] = {}
-        self._checked_at: dict[bytes, float] = {}
+        self._checked_at: BoundedDict[bytes, float] = BoundedDict(ENCODERS_MAX)
         self._check_lock = asyncio.Lock()
 
     async def describe(self, key: bytes, data: memoryview) -> None:
@@ -53,8 +54,6 @@ class EncoderCatalog:
             if await self._objects.size(name) != len(description):
                 await self._objects.put(name, description)
             self._checked_at[encoder] = self._now()
-            if len(self._checked_at) > ENCODERS_MAX:
-                del self._checked_at[next(iter(self._checked_at))]
 
     async def list_digests(self, kinds: Iterable[str]) -> list[bytes]:
         """Return the encoders that have objects under `kinds`, with one listing each, or none if that is denied."""

@@ -13,6 +13,7 @@ sides of a partition, and messages can be delayed, duplicated or reordered. Each
 
 from __future__ import annotations
 
+from ....common.bounded_dict import BoundedDict
 from ....protocol.messages import DimensionRecord
 
 # Larger than the registry's limit, because retired and not yet registered encoders count too.
@@ -27,7 +28,7 @@ class FeatureDimensions:
     """The winning dimension record of each encoder, by encoder digest."""
 
     def __init__(self) -> None:
-        self._records: dict[bytes, DimensionRecord] = {}
+        self._records: BoundedDict[bytes, DimensionRecord] = BoundedDict(DIMENSIONS_MAX)
 
     def get(self, encoder: bytes) -> DimensionRecord:
         """Return the record of `encoder`. Its `dim` is 0 if the dimension is unknown."""
@@ -45,10 +46,7 @@ class FeatureDimensions:
         """Adopt `record` if it is greater than the current one, and return whether it was adopted."""
         if record <= self.get(encoder):
             return False
-        self._records.pop(encoder, None)
-        self._records[encoder] = record
-        while len(self._records) > DIMENSIONS_MAX:
-            del self._records[next(iter(self._records))]
+        self._records.renew(encoder, record)
         return True
 
     def record_dimension(self, encoder: bytes, dim: int = 0, count: int = 1) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from ....common.bounded_dict import BoundedDict
 from ....protocol.function_encoders import function_version_of
 from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, EncoderIdentity
 
@@ -29,18 +30,17 @@ class RefusalLog:
 
     def __init__(self) -> None:
         self._now = 0.0
-        self._refused: dict[str, tuple[str, float]] = {}
+        self._refused: BoundedDict[str, tuple[str, float]] = BoundedDict(REFUSALS_MAX)
 
     def record(self, name: str, version: str) -> None:
-        self._refused.pop(name, None)
-        self._refused[name] = version, self._now
-        if len(self._refused) > REFUSALS_MAX:
-            del self._refused[next(iter(self._refused))]
+        self._refused.renew(name, (version, self._now))
 
     def advance(self, now: float) -> None:
         """Set the time, and forget the refusals that are older than `REMEMBER_S`."""
         self._now = now
-        self._refused = {name: each for name, each in self._refused.items() if now - each[1] < REMEMBER_S}
+        for name, (_, refused_at) in list(self._refused.items()):
+            if now - refused_at >= REMEMBER_S:
+                del self._refused[name]
 
     def versions(self) -> dict[str, str]:
         return {name: version for name, (version, _) in self._refused.items()}
