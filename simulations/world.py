@@ -339,7 +339,7 @@ class World:
         self.record.bytes_received = np.array([host.bytes_received for host in hosts], np.int64)
         self.record.delegated = sum(node.stats.delegated_out for node in self.cluster.nodes)
         self.record.evictions = sum(node.store.memory.evictions for node in self.cluster.nodes)
-        prefetch = [counts for node in self.cluster.nodes for counts in node.counters()["prefetch"].values()]
+        prefetch = [counts for node in self.cluster.nodes for counts in node.status.counters()["prefetch"].values()]
         self.record.prefetched = sum(counts["issued"] for counts in prefetch)
         self.record.prefetch_hits = sum(counts["used"] for counts in prefetch)
 

@@ -102,7 +102,7 @@ class Site:
         return has_joined and self.injector.are_connected(one, other, since)
 
     def issues_of(self, device: int) -> list[str]:
-        issues = self.nodes[device].cluster()["node"]["issues"]
+        issues = self.nodes[device].status.cluster()["node"]["issues"]
         return [f"{issue['component']}: {issue['summary']}: {issue['cause']}" for issue in issues]
 
     def is_uploaded(self, key: bytes) -> bool:

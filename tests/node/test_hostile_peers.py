@@ -314,7 +314,7 @@ async def test_connections_are_limited_and_those_within_the_limit_served(
         assert result is not None
         assert result.response == Found()
         connection.protocol.close()
-    await until(lambda: node.counters()["peer_connections"] == 0)
+    await until(lambda: node.status.counters()["peer_connections"] == 0)
 
 
 async def test_peer_that_reads_no_responses_does_not_block_others(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

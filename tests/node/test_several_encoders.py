@@ -68,7 +68,7 @@ async def test_node_without_an_encoder_delegates_to_each_and_agrees_on_the_defau
         assert await bare.encoder_selector.resolve(FeatureQuery()) == default
         assert await encode(bare, b"b", "second") == other
         assert node.stats.delegated_in == 3
-        assert (await bare.activities())[node.id].secondary_encoders == ["second@1"]
+        assert (await bare.status.activities())[node.id].secondary_encoders == ["second@1"]
 
 
 @in_virtual_time
@@ -103,8 +103,8 @@ async def test_broken_encoders_are_reported_and_leave_the_others_working():
         assert [await encode(node, b"a"), await encode(node, b"a", "second")] == [OWN, SECOND]
         with pytest.raises(EncoderUnavailable, match="module:bad0:make: failed: no weights"):
             await encode(node, b"a", "bad0")
-        assert node.cluster()["node"]["issues"][0]["summary"] == "The encoder module:bad0:make has failed"
-        activity = node.activity()
+        assert node.status.cluster()["node"]["issues"][0]["summary"] == "The encoder module:bad0:make has failed"
+        activity = node.status.activity()
         assert messages.decode(activity.kind, messages.encode(activity)) == activity
 
 

@@ -43,11 +43,11 @@ def replica_count(cluster: Cluster, key: FeatureKey, *, without: int | None = No
 @in_virtual_time
 async def test_new_node_contacts_few_peers() -> None:
     async with Cluster(60) as cluster:
-        dialed = sum(node.counters()["peer_connections"] for node in cluster.nodes) // 2
+        dialed = sum(node.status.counters()["peer_connections"] for node in cluster.nodes) // 2
         assert dialed < 60 * 12  # Each node knows 59 other members.
         newcomer = await cluster.join()
         await cluster.wait_until(cluster.membership_converged, 5.0)
-        assert newcomer.counters()["peer_connections"] <= 12
+        assert newcomer.status.counters()["peer_connections"] <= 12
 
 
 # -- get ----------------------------------------------------------------------------------------------------------
@@ -161,9 +161,9 @@ async def test_external_encoder_propagates_before_first_ack() -> None:
         external = EncoderIdentity.declared("mine", "1")
         await cluster.nodes[0].encoders.announce(external)
         assert all(node.versions.resolver.resolve("mine", None) == external for node in cluster.nodes)
-        sent = cluster.nodes[0].counters()["bytes_out"]
+        sent = cluster.nodes[0].status.counters()["bytes_out"]
         await cluster.nodes[0].encoders.announce(external)  # The encoder is already known, so nothing is sent.
-        assert cluster.nodes[0].counters()["bytes_out"] == sent
+        assert cluster.nodes[0].status.counters()["bytes_out"] == sent
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,7 @@ async def overload(cluster, entrances, load, *, patience_s, is_named=True, resul
 
 
 def list_issues(node):
-    return [issue["summary"] for issue in node.cluster()["node"]["issues"]]
+    return [issue["summary"] for issue in node.status.cluster()["node"]["issues"]]
 
 
 @pytest.mark.parametrize("fleet", FLEETS)

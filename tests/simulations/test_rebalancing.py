@@ -339,7 +339,7 @@ async def test_status_follows_a_repair() -> None:
         node = cluster.nodes[2]
 
         def lines() -> list[str]:
-            return format_status(node.cluster(), node.counters())
+            return format_status(node.status.cluster(), node.status.counters())
 
         assert "replicas  2 per entry" in lines()
         await cluster.crash(0)
@@ -349,7 +349,7 @@ async def test_status_follows_a_repair() -> None:
         await cluster.wait_until(lambda: node.rebalancer.status().rebalancing == "copying", 20.0)
         assert repairing in lines()
         assert any(re.fullmatch(r" +rebalancing: \d+ of \d+ entries checked \(\d+%\)", line) for line in lines())
-        assert node.activity().replicas.shortage
+        assert node.status.activity().replicas.shortage
         await cluster.wait_until(lambda: _is_placed(cluster), 60.0)
         assert node.rebalancer.status() == ReplicaStatus(2)
         await cluster.crash(1)

@@ -118,7 +118,7 @@ async def test_disk_failure_is_reported_and_node_keeps_serving() -> None:
         devices.directories[0].error = 30  # EROFS
         await encoded(cluster, node)
         await asyncio.sleep(1)
-        is_serving, parts = node.is_serving()
+        is_serving, parts = node.status.is_serving()
         assert is_serving
         assert parts["disk"].startswith("degraded: ")
         assert "Read-only file system" in parts["disk"]
@@ -126,7 +126,7 @@ async def test_disk_failure_is_reported_and_node_keeps_serving() -> None:
             assert source(await node.lookup.get(cluster.key(image))) is Source.MEMORY
         devices.directories[0].error = None
         await asyncio.sleep(60)
-        assert node.is_serving()[1]["disk"] == "ok"
+        assert node.status.is_serving()[1]["disk"] == "ok"
 
 
 @in_virtual_time
@@ -143,7 +143,7 @@ async def test_corrupt_disk_entries_are_counted_and_reencoded() -> None:
                     content[start] ^= 16
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
-        counts = node.counters()["tiers"]["disk"]
+        counts = node.status.counters()["tiers"]["disk"]
         found = [await node.lookup.get(cluster.key(image)) for image in IMAGES]
         assert found.count(None) == counts["corrupt"] == len(IMAGES) - counts["items"] > 0
         lost = IMAGES[found.index(None)]

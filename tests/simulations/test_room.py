@@ -48,13 +48,13 @@ async def test_verdict_and_evicted_share_are_true(devices, has_server, has_room,
             tracker.finish_request(key.packed, is_served=True)
             if presence is not Presence.AT_SITE or found.source is Source.ENCODER:
                 causes.append(presence)
-        await node.activities()
+        await node.status.activities()
         verdict = node.room.judge()
     share = causes.count(Presence.EVICTED) / len(causes)
     assert verdict.is_too_small == (share >= 0.1) == (not has_room)
     assert verdict.evicted / verdict.misses == pytest.approx(share, abs=0.1)
     if has_server:
-        helped = sum(each.activity().report.gains.encodes_by_others for each in cluster.nodes)
+        helped = sum(each.status.activity().report.gains.encodes_by_others for each in cluster.nodes)
         assert helped == pytest.approx(cluster.nodes[-1].stats.encodes, rel=0.1)
     if has_server and not has_room:
         assert [need.id for need in verdict.needs] == [cluster.nodes[-1].id]

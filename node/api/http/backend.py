@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from ....common.stats import RequestObserver
-    from ....protocol.messages import Activity
     from ...encoders.invalidator import Invalidator
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
@@ -19,6 +17,7 @@ if TYPE_CHECKING:
     from ...lookup.similarity.label_store import LabelStore
     from ...monitoring.encoder_figures import EncoderReporter
     from ...monitoring.monitor import Monitor
+    from ...monitoring.node_status import NodeStatus
     from ...monitoring.room_advisor import RoomAdvisor
     from ...ordering.write_order import WriteOrder
     from ...peers.reachability import Reachability
@@ -62,6 +61,7 @@ class Backend(Protocol):
     invalidator: Invalidator
 
     # Status
+    status: NodeStatus
     roster: Roster
     reachability: Reachability
     observer: RequestObserver
@@ -69,13 +69,3 @@ class Backend(Protocol):
     room: RoomAdvisor
     access_log: AccessRecorder | None
     encoder_reporter: EncoderReporter
-
-    def is_serving(self) -> tuple[bool, Mapping[str, str]]: ...
-
-    def cluster(self) -> dict[str, Any]: ...
-
-    def cluster_for_client(self, local_address: tuple[str, int]) -> dict[str, Any]: ...
-
-    def counters(self) -> dict[str, Any]: ...
-
-    async def activities(self) -> dict[str, Activity]: ...

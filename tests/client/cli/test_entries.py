@@ -119,9 +119,9 @@ async def test_a_malformed_listing_request_names_the_parameter(client, query):
 async def test_an_export_moves_every_bit_and_label_to_another_cluster(run, node, cache, target):
     await cache.put(DIGESTS[0], FEATURES[1], encoder="yours", version="2", exact=True)
     await cache.encode(b"photo", encoder=node.versions.registry.own.name)
-    before = node.counters()["requests"]
+    before = node.status.counters()["requests"]
     assert await run("export", "backup") == (0, "exported 14 entries to backup\n", "")
-    assert node.counters()["requests"] == before
+    assert node.status.counters()["requests"] == before
     assert await run("import", "backup", "--url", target.url) == (0, "imported 14 of 14 entries\n", "")
     assert await snapshot(target.url) == await snapshot(node.url)
     assert node.versions.registry.own in target.versions.registry.known()

@@ -209,11 +209,15 @@ async def test_rescan_requests_only_the_files_that_are_not_search_results(run, n
     for digest in digests[2:]:
         node.store.evict(digest + encoder.digest)
     await run("similar", FILES[3])  # Its features return, but as those of a query.
-    before = node.counters()["requests"]
+    before = node.status.counters()["requests"]
     status, output, errors = await run("put", "--label", "--prune", "photos")
     skipped = [line for line in output.splitlines() if "unchanged" in line]
     assert skipped == [f"sha256:{digests[1].hex()}  {FILES[1]}  unchanged"]
-    assert (status, "1 encoded, 3 already cached" in errors, node.counters()["requests"] - before) == (0, True, 3)
+    assert (status, "1 encoded, 3 already cached" in errors, node.status.counters()["requests"] - before) == (
+        0,
+        True,
+        3,
+    )
     assert await names() == FILES
     assert all(row["codec"] for row in json.loads((await run("put", "--label", "--json", "photos"))[1]))
     assert "unchanged" not in (await run("put", "--label", "--exact", "photos"))[1]

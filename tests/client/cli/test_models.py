@@ -154,7 +154,7 @@ async def test_refused_version_shows_in_status_until_its_remedy_is_run(run, cach
     with pytest.raises(Refused):
         await put(2)
     node.versions.table.refusals.advance(asyncio.get_running_loop().time() + REMEMBER_S + 1)
-    assert node.cluster()["node"]["issues"] == []
+    assert node.status.cluster()["node"]["issues"] == []
 
 
 async def test_node_whose_own_model_is_invalidated_says_so(run):

@@ -256,7 +256,7 @@ def test_a_certificate_of_another_key_is_refused_by_both_sides(
 
 
 def _issues_of(node):
-    return " ".join(f"{issue['summary']}: {issue['cause']}" for issue in node.cluster()["node"]["issues"])
+    return " ".join(f"{issue['summary']}: {issue['cause']}" for issue in node.status.cluster()["node"]["issues"])
 
 
 @LOOPS

@@ -83,12 +83,12 @@ async def test_job_finishes_on_the_other_device_and_health_names_the_stall_until
     async with stalled_pair() as cluster:
         assert await put_folder(cluster, 0, 60) < 60 * 0.2 + 6
         await asyncio.sleep(30)
-        assert [issue["summary"] for issue in cluster.nodes[0].cluster()["node"]["issues"]] == [
+        assert [issue["summary"] for issue in cluster.nodes[0].status.cluster()["node"]["issues"]] == [
             "The encoder has stalled"
         ]
         cluster.encoders[0].is_running.set()
         await asyncio.sleep(2)
-        assert cluster.nodes[0].cluster()["node"]["issues"] == []
+        assert cluster.nodes[0].status.cluster()["node"]["issues"] == []
         assert (await encode(cluster, b"afterward"))[0] == "n0"
 
 

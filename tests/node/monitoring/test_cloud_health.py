@@ -129,6 +129,7 @@ async def test_status_of_a_node_without_a_cloud_shows_the_cloud_issues_of_its_me
     issue = {"node": "nas", "component": "cloud", "summary": "Deletes fail", "cause": "denied", "remedy": ""}
     async with Fleet(2, has_cloud=True, without_cloud=[1]).cluster as cluster:
         pages = [
-            "\n".join(format_status(node.cluster(), node.counters(), {"issues": [issue]})) for node in cluster.nodes
+            "\n".join(format_status(node.status.cluster(), node.status.counters(), {"issues": [issue]}))
+            for node in cluster.nodes
         ]
     assert ["Deletes fail on nas" in page for page in pages] == [False, True]

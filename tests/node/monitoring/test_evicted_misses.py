@@ -25,11 +25,11 @@ async def test_advice_names_the_tier_that_evicts_and_ends_after_a_day(has_disks,
         node = fleet.cluster.nodes[0]
         meter = await replay(node, range(3 * DISK_IMAGES))
         meter.advance(STEP_S * (STEPS_PER_HOUR - 1))
-        recent = node.counters()["recent_misses"]
+        recent = node.status.counters()["recent_misses"]
         assert (recent["evicted"], recent["flag_to_raise"]) == (recent["misses"] - 10, flag)
         for steps in STEPS_PER_HOUR, ROOM_HOURS * STEPS_PER_HOUR - 1:
             meter.advance(STEP_S * steps)
-            assert node.counters()["recent_misses"] == {"misses": 0, "evicted": 0, "flag_to_raise": flag}
+            assert node.status.counters()["recent_misses"] == {"misses": 0, "evicted": 0, "flag_to_raise": flag}
         meter.advance(STEP_S * ROOM_HOURS * STEPS_PER_HOUR)
         assert (node.room.judge().is_too_small, len(meter.collect_evidence().hours)) == (None, ROOM_HOURS)
 
@@ -55,4 +55,4 @@ async def test_one_replica_counts_a_recomputed_entry_and_none_counts_a_repair(is
             node.local_writer.store_copy(features_of(repaired), is_indexed=True)
         for number in gone:
             await nodes[number % 3].writes.put(features_of(number), is_fill=is_fill)
-        assert sum(node.counters()["recomputed"] for node in nodes) == len(gone) > 20
+        assert sum(node.status.counters()["recomputed"] for node in nodes) == len(gone) > 20

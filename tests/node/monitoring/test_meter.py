@@ -89,7 +89,7 @@ async def test_borrowed_time_follows_the_member_that_measures_it(node: LocalNode
     bare_node.monitor.meter.on_hit(entry(1), Source.DISK)
     for started, ended, mean_s in ((0, 9, 9), (10, 15, 7)):
         node.monitor.meter.times.record(MINE, started, ended)
-        bare_node.monitor.learn_from(await node.activities())
+        bare_node.monitor.learn_from(await node.status.activities())
         assert bare_node.monitor.meter.times.get(MINE) == mean_s
 
 

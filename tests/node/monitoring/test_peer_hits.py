@@ -26,5 +26,5 @@ async def test_delegated_encode_is_not_a_gain_but_a_members_own_is(cluster, conn
     client = await connect(node)
     for image in own, own, shared, shared:
         await client.encode(image)
-    assert (node.stats.delegated_out, node.counters()["hits_from_others"]) == (1, 1)
-    assert worker.counters()["hits_from_others"] == 0
+    assert (node.stats.delegated_out, node.status.counters()["hits_from_others"]) == (1, 1)
+    assert worker.status.counters()["hits_from_others"] == 0

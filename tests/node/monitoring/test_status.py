@@ -15,7 +15,9 @@ from tests.simulations.consistency.helpers import put
 @in_virtual_time
 async def test_status_shows_what_is_left_to_erase_until_the_disk_has_finished():
     def erasing():
-        return [line for line in format_status(node.cluster(), node.counters()) if line.startswith("erasing")]
+        return [
+            line for line in format_status(node.status.cluster(), node.status.counters()) if line.startswith("erasing")
+        ]
 
     async with Fleet(1).cluster as cluster:
         (node,) = cluster.nodes

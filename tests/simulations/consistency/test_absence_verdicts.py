@@ -139,7 +139,7 @@ async def test_reflashed_device_is_only_advised_to_be_retired(how, monkeypatch):
         await cluster.join()
         await asyncio.sleep(30)
         for node in cluster.nodes[1:]:
-            (issue,) = node.cluster()["node"]["issues"]
+            (issue,) = node.status.cluster()["node"]["issues"]
             assert issue["remedy"] == node.reachability.advise()
             assert issue["remedy"].startswith("A new node has taken the name n0.")
             assert issue["remedy"].endswith("edgecache retire n0")

@@ -67,7 +67,7 @@ async def test_tour_is_prefetched_from_disk() -> None:
             await request_tour(cluster)
             evict_from_memory(cluster)
         assert (await request_tour(cluster)).count(Source.MEMORY) >= 27
-        counts = cluster.nodes[0].counters()["prefetch"]["sequence"]
+        counts = cluster.nodes[0].status.counters()["prefetch"]["sequence"]
         assert counts["used"] >= 27
         assert counts["pays"]
 

@@ -13,14 +13,14 @@ from tests.fakes import FakeTier
 
 async def test_cluster_struct_has_exactly_the_fields_that_the_node_sends(cluster, node: LocalNode) -> None:
     await cluster.add_peer(node)
-    body = node.cluster()
+    body = node.status.cluster()
     assert msgspec.to_builtins(api.parse_cluster(body)) == body
 
 
 @pytest.mark.parametrize("policy", POLICIES)
 async def test_stats_match_their_struct(cluster, policy: str) -> None:
     node = await cluster.start(eviction=policy, disk=FakeTier(), cloud=FakeTier())
-    body = node.counters()
+    body = node.status.counters()
     assert msgspec.to_builtins(msgspec.convert(body, api.Stats).prefetch) == body["prefetch"]
 
 

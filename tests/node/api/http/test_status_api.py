@@ -27,7 +27,7 @@ PHOTO = b"\xff\xd8\xff a photograph"
 
 async def test_cluster_and_stats_return_the_nodes_data(client: Client, node: LocalNode) -> None:
     await client.post("/v1/features", data=PHOTO)
-    assert await (await client.get("/v1/cluster")).json() == node.cluster()
+    assert await (await client.get("/v1/cluster")).json() == node.status.cluster()
     stats = await (await client.get("/v1/stats")).json()
     assert (stats["requests"], stats["encodes"], stats["items"]) == (1, 1, 1)
     assert set(stats["hits"]) == {"memory", "disk", "peer", "cloud"}
@@ -135,7 +135,13 @@ async def test_stats_and_metrics_cover_every_existing_tier(
 
 
 async def test_numbers_that_can_fall_are_gauges(node: LocalNode, serve: Serve) -> None:
-    node.counters = lambda: {"encode_ms": 20, "tombstones": 1, "cloud_pending": 1, "added_later": 1, "requests": 1}
+    node.status.counters = lambda: {
+        "encode_ms": 20,
+        "tombstones": 1,
+        "cloud_pending": 1,
+        "added_later": 1,
+        "requests": 1,
+    }
     text = await (await (await serve(node)).get("/metrics")).text()
     assert re.findall(r"^edgecache_(\w+)_total ", text, re.M) == ["requests"]
     assert "edgecache_encode_seconds 0.02" in text

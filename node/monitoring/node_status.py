@@ -1,0 +1,185 @@
+"""Gathers what a node reports about itself and its cluster. `status.py` formats it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...common.discovery.interfaces import LocalAddresses, is_loopback
+from ...common.network.base import Address, format_address
+from ...common.stats import Stats
+from ...common.version import VERSION
+from ...protocol import messages
+from ..discovery.advertiser import Advertiser
+from ..discovery.membership import MemberState
+from ..encoders.manager import EncoderManager
+from ..library.library import Library
+from ..lookup.prefetch.runner import PrefetchRunner
+from ..ordering.write_order import WriteOrder
+from ..peers.activity import ActivityCollector
+from ..peers.peer_selector import PeerSelector
+from ..peers.reachability import Reachability
+from ..peers.replication.rebalancer import Rebalancer
+from ..peers.roster import Roster
+from ..resolved_settings import Settings
+from ..tiers.memory.resizer import MemoryResizer
+from ..tiers.tiered_store import TieredStore
+from ..validity.versions.versions import Versions
+from . import status
+from .encoder_figures import EncoderReporter
+from .health import check_lone_node, check_lost_files, check_members, describe_confinement
+from .listen_health import check_listen_hosts
+from .monitor import Monitor
+from .room_advisor import RoomAdvisor
+
+if TYPE_CHECKING:
+    from ...protocol.monitoring import Issue
+    from ..discovery.membership import Member
+    from ..tiers.identity import Identity
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class NodeStatus:
+    """Reads the components of a node for the status routes and for the other members."""
+
+    settings: Settings
+    identity: Identity
+    has_mdns: bool
+    is_monitored: bool
+    stats: Stats
+    store: TieredStore
+    order: WriteOrder
+    versions: Versions
+    advertiser: Advertiser
+    roster: Roster
+    reachability: Reachability
+    selector: PeerSelector
+    collector: ActivityCollector
+    rebalancer: Rebalancer
+    library: Library
+    prefetcher: PrefetchRunner
+    resizer: MemoryResizer
+    encoders: EncoderManager
+    monitor: Monitor
+    room: RoomAdvisor
+    encoder_reporter: EncoderReporter
+    addresses: Callable[[], LocalAddresses]
+    count_inbound: Callable[[], int]
+    now: Callable[[], float]
+    is_leaving: bool = False
+
+    def is_serving(self) -> tuple[bool, Mapping[str, str]]:
+        """Return whether this node accepts requests, and the status of each component."""
+        issues = self.monitor.poll_issues() + self._check_files()
+        parts = status.component_states(
+            self.roster.membership.all(), self.store, encoder=self.encoders.local.state, issues=issues
+        )
+        parts["bookkeeping"] = status.describe_bookkeeping(
+            self.store, self.order, self.resizer.pressure.configured_bytes
+        )
+        return not self.is_leaving, {"node": "leaving" if self.is_leaving else "serving", **parts}
+
+    def cluster_for_client(self, local_address: Address) -> dict[str, Any]:
+        """Return `cluster` for a client that has connected to this node's `local_address`.
+
+        One that came through a tunnel may be at another site, where this LAN's addresses are those of strangers. It
+        would send them its token when it fails over, so it gets only addresses on that tunnel.
+        """
+        cluster, on_tunnel = self.cluster(), self.roster.list_members_on_tunnel(local_address[0])
+        if on_tunnel is not None and self.settings.is_secured:
+            for member in (cluster["node"], *cluster["members"]):
+                if member["id"] == self.identity.id:
+                    member["http"] = f"http://{format_address(local_address)}"
+                elif member["id"] not in on_tunnel:
+                    member["http"] = ""
+        return cluster
+
+    def cluster(self) -> dict[str, Any]:
+        """Return the cluster status: this node, its view of all members, and the hash ring."""
+        settings, addresses = self.settings, self.advertiser.display_addresses()
+        me = status.describe_member(
+            self.identity.id, self.settings.name, addresses.http, addresses.peer, "alive",
+            self.store.capacity_bytes, self.store.used_bytes, self.identity.boot, VERSION,
+        )  # fmt: skip
+        is_retired = self.roster.known.is_retired
+        others = [each for each in self.roster.membership.all() if each.is_in_ring or not is_retired(each.id)]
+        return status.describe_cluster(
+            me,
+            others,
+            self.selector.rings.ring(),
+            self.versions,
+            name=settings.cluster,
+            is_secured=settings.is_secured,
+            listens=settings.peer_listen,
+            has_mdns=self.has_mdns,
+            encoder_status=self.encoders.local.status,
+            secondary_encoders=self.encoders.local.describe_secondary(),
+            issues=self.monitor.poll_issues() + self._check_members(others) + self._check_files(),
+            replicas=self.rebalancer.status(),
+            unreachable=self.roster.connections.unreachable,
+        )
+
+    def _check_members(self, others: list[Member]) -> list[Issue]:
+        """Return the issues that concern the `others`, or the lack of any."""
+        settings, running = self.settings, self.reachability.running_names()
+        dead = {each.id: each.name for each in others if each.state is MemberState.DEAD and each.name not in running}
+        issues = [check_members(list(dead.values())), *self.reachability.issues(dead)]
+        issues.append(check_listen_hosts((settings.http[0], settings.peer_listen[0]), self.addresses().all))
+        if settings.is_confined:
+            issues.append(describe_confinement())
+        elif self.roster.membership.size == 1 and not settings.is_cloud:
+            is_hidden = settings.is_secured and is_loopback(settings.peer_listen[0])
+            issues.append(check_lone_node(self.now(), self.stats.other_keys, is_keyed_on_loopback=is_hidden))
+        return [issue for issue in issues if issue is not None]
+
+    def _check_files(self) -> list[Issue]:
+        registry = self.versions.registry
+        counts = self.library.count_lost()
+        lost = {registry.display_name(encoder): count for encoder, count in counts.items()}
+        stopped = [registry.display_name(encoder) for encoder in counts if self.encoders.is_stopped(encoder)]
+        default = None if registry.own is None else registry.display_name(registry.own)
+        issue = check_lost_files(lost, default, is_estimate=self.library.lost.sampled_share < 1, stopped=stopped)
+        return [] if issue is None else [issue]
+
+    async def activities(self) -> dict[str, messages.Activity]:
+        """Return the activity of this node and of each member that responds in time, by ID."""
+        others, by_encoder = await asyncio.gather(self.survey_members(), self.encoder_reporter.report())
+        self.monitor.learn_from(others)
+        self.room.learn_from(others)
+        return {self.identity.id: msgspec.structs.replace(self.activity(), by_encoder=by_encoder), **others}
+
+    async def survey_members(self) -> dict[str, messages.Activity]:
+        healthy = [member.id for member in self.roster.membership.all() if self.selector.peers.is_healthy(member.id)]
+        return await self.collector.collect(healthy)
+
+    def activity(self) -> messages.Activity:
+        """Return a summary of this node's health and its counters since startup."""
+        report = self.monitor.report(self.room.find_own_need()) if self.is_monitored else None
+        return status.summarize_activity(
+            self.stats, self.versions.registry, self.selector.costs.encode_s(0), report, self.rebalancer.status()
+        )
+
+    def counters(self) -> dict[str, Any]:
+        """Return this node's counters and storage statistics."""
+        connections = self.count_inbound() + self.roster.connections.open_count
+        prefetch = self.prefetcher.counters()
+        given_bytes = self.resizer.pressure.configured_bytes
+        return status.collect_stats(
+            self.stats,
+            self.store,
+            peer_connections=connections,
+            prefetch=prefetch,
+            given_bytes=given_bytes,
+            encode_s=self.selector.costs.encode_s(0),
+        ) | {
+            "tombstones": len(self.order.tombstones),
+            "tombstone_bytes": self.order.nbytes,
+            "index_bytes": self.store.memory.overhead_bytes,
+            "cloud_pending": len(self.order.outbox),
+            "lost_files": sum(self.library.count_lost().values()),
+            **self.monitor.counters(self.room.find_own_need()),
+        }
