@@ -13,7 +13,7 @@ import numpy as np
 from ..common.tasks import TaskSet, spawn
 from ..node.eviction.policies import POLICIES
 from ..node.lookup.results import FoundFeatures
-from ..node.peers.offer_table import DelegationPolicy
+from ..node.peers.work_sharing.offer_table import DelegationPolicy
 from ..node.tiers.cloud.cloud_tier import CloudTier
 from ..node.tiers.cloud.queue import WriteQueue, puts_bytes_max
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue

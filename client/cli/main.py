@@ -19,9 +19,9 @@ from ...protocol.keys import parse_encoder, parse_invalidation
 from .. import environment
 from ..errors import NoNodeAnswers
 from ..images.files import Unreadable, are_all_missing
-from .formatting import INTERRUPTED, NO_NODE, NOT_FOUND, USAGE_ERROR, fail
 from .parser import build_parser
-from .remedies import describe_error
+from .support.formatting import INTERRUPTED, NO_NODE, NOT_FOUND, USAGE_ERROR, fail
+from .support.remedies import describe_error
 
 
 def main(
@@ -34,12 +34,12 @@ def main(
     try:
         arguments = build_parser().parse_args(argv)
         if sys.platform == "win32":
-            from .windows_paths import expand_arguments
+            from .support.windows_paths import expand_arguments
 
             expand_arguments(arguments)
         warn_about_unknown_variables()
         if isinstance(arguments.run, str):  # MODULE.FUNCTION
-            module, _, function = arguments.run.partition(".")
+            module, _, function = arguments.run.rpartition(".")
             with import_guard():
                 import_module("..client", __package__)
                 arguments.run = getattr(import_module(f".{module}", __package__), function)
@@ -75,8 +75,8 @@ def main(
 async def _run(arguments: argparse.Namespace) -> int:
     """Create a client from the parsed options, run the selected subcommand with it and return the exit status."""
     from ..client import Client
-    from .command_client import CommandClient
-    from .node_choice import choose_url
+    from .support.command_client import CommandClient
+    from .support.node_choice import choose_url
 
     if not arguments.timeout > 0:
         raise InvalidValue(f"timeout {arguments.timeout}: expected a positive number of seconds")

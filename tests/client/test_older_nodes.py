@@ -6,7 +6,7 @@ import pickle
 import pytest
 from edgecache import Refused
 from edgecache.client import responses
-from edgecache.client.cli.remedies import describe_error
+from edgecache.client.cli.support.remedies import describe_error
 from edgecache.client.transports.http_sender import HttpResponse
 from edgecache.client.transports.urls import parse_membership
 

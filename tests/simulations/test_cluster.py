@@ -11,7 +11,7 @@ from edgecache.node.discovery.connection_pool import BROADCAST_DIAL_WAIT_S, BROA
 from edgecache.node.discovery.membership import MemberState
 from edgecache.node.lookup.results import FoundFeatures, LookupScope
 from edgecache.node.node import Node
-from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.errors import EncoderUnavailable, UndecodableImage
 from edgecache.protocol.features import Source

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from edgecache.compat import aio
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol.errors import ClusterOverloaded, EncoderOverloaded, EncoderUnavailable
 from edgecache.protocol.features import Source
 from edgecache.protocol.messages import CAPABILITIES, DELTA, PATIENCE, ZSTD

@@ -1,6 +1,6 @@
 """Lends the cluster's leases to clients that compute features themselves.
 
-A key's owner grants its lease to a node (`peers/lease_coordinator.py`), so this node also records which of its clients
+A key's owner grants its lease to a node (`lease_coordinator.py`), so this node also records which of its clients
 has it. A lease ends when the client's fill arrives, when it expires, or when the client releases it or disconnects.
 If the owner does not respond in time, this node grants the lease itself, so that its own clients still take turns.
 """
@@ -19,9 +19,9 @@ from ....protocol.errors import EdgeCacheError
 from ....protocol.keys import check_names
 from ....protocol.messages import ClaimOutcome
 from ...peers.deadline import peer_wait_s
-from ...peers.lease_table import LeaseBusy, LeaseTable
-from ...peers.lease_wait import lease_wait_s
-from ...peers.peers import REQUEST_TIMEOUT_MIN_S
+from ...peers.peers import REQUEST_TIMEOUT_MIN_S, LeaseBusy
+from ...peers.work_sharing.lease_table import LeaseTable
+from ...peers.work_sharing.lease_wait import lease_wait_s
 from .response import DECLINED, PeerResponse
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
     from ....protocol.payload import Payload
     from ...discovery.node_id import NodeId
-    from ...peers.lease_coordinator import LeaseCoordinator
     from ...peers.peer_selector import PeerSelector
     from ...peers.peers import Reply
+    from ...peers.work_sharing.lease_coordinator import LeaseCoordinator
     from ...tiers.tiered_store import TieredStore
     from ...validity.admission import ValidityChecker
     from ...writes.local_writer import LocalWriter

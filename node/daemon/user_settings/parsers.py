@@ -17,7 +17,7 @@ from ....common.discovery.interfaces import WILDCARD_HOSTS
 from ....common.objectstore.base import SCHEMES, parse_store_url
 from ....protocol.errors import InvalidValue
 from ...peers.cost_model import EnergyPrices
-from ...peers.offer_table import DelegationPolicy
+from ...peers.work_sharing.offer_table import DelegationPolicy
 from ...tiers.disk.capacity import CAPACITY_BYTES_MIN
 
 Address = tuple[str, int]

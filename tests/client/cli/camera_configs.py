@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from edgecache.client.cli.watch_config import WatchSettings
+from edgecache.client.cli.cameras.watch_config import WatchSettings
 
 DEFAULTS = WatchSettings(5, 0.9, False, False)
 URL = "rtsp://admin:hunter2@camera/live"

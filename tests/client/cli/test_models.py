@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 import numpy as np
 import pytest
 from edgecache import Client, Refused
-from edgecache.client.cli.command_client import CommandClient
-from edgecache.client.cli.doctor import MemberList, check_models
+from edgecache.client.cli.admin.doctor import MemberList, check_models
+from edgecache.client.cli.support.command_client import CommandClient
 from edgecache.client.errors import ModelGone
 from edgecache.client.transports.default_encoder import EncoderName
 from edgecache.node.validity.versions.refusals import REMEMBER_S

@@ -12,7 +12,7 @@ import edgecache
 import numpy as np
 import pytest
 from edgecache.client.call_keys import image_arguments as sources
-from edgecache.client.cli import image_files
+from edgecache.client.cli.indexing import image_files
 from edgecache.client.images import digest_table, known_files, snapshot
 from edgecache.client.images.digest_table import FileRecord, FileState
 from edgecache.common import file_systems

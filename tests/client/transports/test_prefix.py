@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client
-from edgecache.client.cli.doctor import fetch_cluster
+from edgecache.client.cli.admin.doctor import fetch_cluster
 from edgecache.client.errors import NoNodeAnswers
 from edgecache.client.transports.urls import list_member_urls, normalize_url
 from edgecache.protocol.keys import digest_of

@@ -22,12 +22,17 @@ from edgecache.node.lookup.delegation import (
 )
 from edgecache.node.lookup.results import FoundFeatures, LookupOptions, Request
 from edgecache.node.lookup.tickets import Ticket
-from edgecache.node.peers import worker_choice
 from edgecache.node.peers.cost_model import CostModel
-from edgecache.node.peers.offer_poller import OFFER_GRACE_S, OFFER_WAIT_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S
-from edgecache.node.peers.offer_table import NO_OFFER, STALL_MIN_S, DelegationPolicy, Load, Offer
-from edgecache.node.peers.peers import DelegatedResult
-from edgecache.node.peers.worker_choice import LATE_BULK_S, LATE_S, LATE_UNTIMED_S
+from edgecache.node.peers.peers import NO_OFFER, STALL_MIN_S, DelegatedResult, Offer
+from edgecache.node.peers.work_sharing import worker_choice
+from edgecache.node.peers.work_sharing.offer_poller import (
+    OFFER_GRACE_S,
+    OFFER_WAIT_MAX_S,
+    POLL_INTERVAL_S,
+    SILENCE_MAX_S,
+)
+from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy, Load
+from edgecache.node.peers.work_sharing.worker_choice import LATE_BULK_S, LATE_S, LATE_UNTIMED_S
 from edgecache.protocol.errors import EdgeCacheError, EncoderBusy, EncoderUnavailable, StaysHere, UndecodableImage
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from edgecache.client.cli.formatting import format_status
+from edgecache.client.cli.support.formatting import format_status
 from edgecache.node.monitoring.cloud_health import check_cloud
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol.keys import EncoderIdentity

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from edgecache.client.cli.formatting import format_status
+from edgecache.client.cli.support.formatting import format_status
 from edgecache.node.monitoring.health import DISK_DROPS_MIN, DISK_STALL_S
 from edgecache.node.tiers.sweeps import Sweep
 from edgecache.protocol.monitoring import DISK_OPENING

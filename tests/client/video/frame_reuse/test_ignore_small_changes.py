@@ -5,8 +5,8 @@ from itertools import groupby
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.client.cli.command_client import CommandClient
-from edgecache.client.cli.watch_config import read_cameras
+from edgecache.client.cli.cameras.watch_config import read_cameras
+from edgecache.client.cli.support.command_client import CommandClient
 
 from benchmarks.scenes import draw_person, write_clip
 from tests.client.cli.camera_configs import DEFAULTS, YARD, write_config

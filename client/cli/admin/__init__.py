@@ -1,0 +1,1 @@
+"""`edgecache status`, `doctor`, `key` and the other commands that manage nodes."""

@@ -1,0 +1,281 @@
+"""The subcommands that manage nodes and cluster keys. Each prints its result and returns an exit status."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import shlex
+import shutil
+import signal
+import sys
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ....common.escaping import echo, escape_controls
+from ....common.network.cluster_key import create_key_file, read_keys, retire, rotate
+from ....compat import aio
+from ....protocol.errors import EdgeCacheError, InvalidValue
+from ....protocol.problems import ProblemCode
+from ...environment import load_credentials
+from ...errors import NoNodeAnswers, Refused
+from ...transports.urls import normalize_url
+from ..support.absent_members import warn_of_absent_members
+from ..support.formatting import (
+    NO_NODE,
+    NOT_FOUND,
+    SUCCESS,
+    format_checks,
+    format_encoder_table,
+    format_issues,
+    format_peers,
+    format_status,
+)
+from ..support.other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
+from ..support.remedies import reword
+from ..support.terminal import say
+from . import top as client_top
+from .keyboard import capture_keys
+
+if TYPE_CHECKING:
+    from ...client import Client
+
+TOP_INTERVAL_MIN_S, TOP_INTERVAL_MAX_S = 0.1, 3600.0
+
+
+# -- the cluster ------------------------------------------------------------------------------------------------
+
+
+async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache invalidate`: make an encoder version current, immediately or once a node runs it."""
+    invalidation = partial(cache.invalidation, arguments.encoder, arguments.version, now=arguments.now)
+    try:
+        response = await invalidation(known=not arguments.new)
+    except Refused as refusal:
+        if refusal.code is not ProblemCode.UNKNOWN_FIELD or refusal.parameter != "known":
+            raise
+        response = await invalidation()  # Older releases reject the `known` field.
+    message = (
+        f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
+    )
+    _print_result(arguments, response, escape_controls(reword(str(response.get("detail", message)))))
+    with suppress(EdgeCacheError):  # The invalidation has succeeded either way.
+        warn_of_absent_members(cluster := await cache.cluster())
+        if response.get("current", True) and await has_cloud(cache):  # Until then, the other versions are in use.
+            explain_invalidation(arguments.encoder, arguments.version, cluster.get("encoders", ()))
+    return SUCCESS
+
+
+async def clear(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache clear`: delete the features of an encoder or one of its versions, after confirmation."""
+    name, version = arguments.encoder, arguments.version
+    label = name if version is None else f"{name}@{version}"
+    if is_in_cloud := await has_cloud(cache):
+        say(f"Clearing the cloud affects every site. {LOCAL_COPIES}", sys.stderr)
+    if not arguments.yes and not _confirm(f"Delete all features of {label} from every device and the cloud?"):
+        echo("Nothing was deleted.", file=sys.stderr)
+        return NOT_FOUND
+    dropped = await cache.clear(name, version, known=not arguments.new)
+    fields = {"encoder": name, "forgotten": dropped} | ({} if version is None else {"version": version})
+    done = f"Cleared {label}. Copies deleted: {dropped}, including labels."
+    _print_result(arguments, fields, f"{done} Devices that are off will delete theirs when they return.")
+    with suppress(EdgeCacheError):  # The delete has succeeded either way.
+        warn_of_absent_members(await cache.cluster())
+    if is_in_cloud:
+        await explain_pending_deletes(cache)
+    return SUCCESS
+
+
+def _print_result(arguments: argparse.Namespace, fields: object, text: str) -> None:
+    if arguments.json:
+        echo(json.dumps(fields))
+    else:
+        say(text)
+
+
+def _confirm(question: str) -> bool:
+    """Prompt for yes or no and return True for yes. Raises `InvalidValue` if there is no input."""
+    echo(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    if sys.stdin is not None and sys.stdin.isatty():
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # asyncio's handler cannot interrupt a read.
+    if sys.stdin is None or not (answer := sys.stdin.readline(80)):
+        echo(file=sys.stderr)
+        raise InvalidValue("no confirmation on standard input; pass --yes to skip the question")
+    return answer.strip().lower() in ("y", "yes")
+
+
+async def status(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache status`: print the node's identity and counters, and the figures by encoder."""
+    cluster, stats, fleet = await cache.cluster(), await cache.stats(), None
+    room = None
+    if "by_encoder" in stats:  # Older releases have no such figures.
+        figures = await cache.fleet()
+        room = figures.get("room")
+        fleet = figures if len(cluster["members"]) > 1 else None
+    if arguments.json:
+        echo(json.dumps({"cluster": cluster, "stats": stats, "fleet": fleet, "room": room}))
+    else:
+        tables = format_encoder_table(stats, "ON THIS NODE") + format_encoder_table(fleet or {}, "IN THE CLUSTER")
+        say("\n".join(format_status(cluster, stats, fleet, room) + tables))
+    return SUCCESS
+
+
+async def peers(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache peers`: list the cluster members, and say on standard error why any are missing."""
+    cluster = await cache.cluster()
+    echo(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
+    issues = [issue for issue in cluster["node"].get("issues") or () if issue["component"] == "members"]
+    if issues and not arguments.json:
+        say("\n".join(format_issues(issues)), sys.stderr)
+    return SUCCESS
+
+
+async def retire_member(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache retire`: make the cluster stop waiting for a member that will not return."""
+    await cache.retire(arguments.member)
+    message = f"retired {arguments.member}: listings and exports no longer wait for it"
+    _print_result(arguments, {"retired": arguments.member}, escape_controls(message))
+    return SUCCESS
+
+
+async def top(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache top`: print each member's activity. On a terminal, refresh until q or Ctrl-C is pressed."""
+    interval_s = arguments.interval
+    if not TOP_INTERVAL_MIN_S <= interval_s <= TOP_INTERVAL_MAX_S:
+        raise InvalidValue(f"interval {interval_s}: expected {TOP_INTERVAL_MIN_S} to {TOP_INTERVAL_MAX_S:g} seconds")
+    has_key = bool(load_credentials(arguments.cluster_key)[0])
+    before = await _take_snapshot(cache, has_key=has_key)
+    if arguments.json or not sys.stdout.isatty():
+        await asyncio.sleep(interval_s)
+        now = await _take_snapshot(cache, has_key=has_key)
+        rows = client_top.compute_rates(before, now)
+        echo(json.dumps(rows) if arguments.json else "\n".join(client_top.format_table(rows)))
+        return SUCCESS
+    with capture_keys() as pressed:
+        try:
+            await _refresh_until_quit(pressed, cache, before, interval_s, has_key=has_key)
+        except asyncio.CancelledError:  # Ctrl-C
+            echo()
+    return SUCCESS
+
+
+async def _refresh_until_quit(
+    pressed: asyncio.Queue[str], cache: Client, before: client_top.ClusterSnapshot, interval_s: float, *, has_key: bool
+) -> None:
+    """Redraw the activity table every `interval_s` seconds until the user presses q."""
+    while await _wait_for_key(pressed, interval_s) != "q":
+        size = shutil.get_terminal_size()
+        try:
+            now = await _take_snapshot(cache, has_key=has_key)
+            lines = client_top.format_table(client_top.compute_rates(before, now), size.columns)
+            before = now
+        except NoNodeAnswers as error:  # Keep polling, because the node may recover.
+            lines = [escape_controls(str(error))]
+        node = before.cluster["node"]
+        title = escape_controls(
+            f"cluster {node.get('cluster', '?')}, as seen by {node['name']}, {time.strftime('%H:%M:%S')}"
+        )
+        title += "; press q to quit"
+        visible = [title, "", *lines][: size.lines - 1]
+        # Overwrite the screen in place to avoid flicker: move the cursor home, clear the rest of each line, then clear
+        # everything below.
+        sys.stdout.write("\x1b[H" + "".join(f"{line[: size.columns]}\x1b[K\n" for line in visible) + "\x1b[J")
+        sys.stdout.flush()
+
+
+async def _wait_for_key(pressed: asyncio.Queue[str], interval_s: float) -> str:
+    """Wait up to `interval_s` seconds for a key press. Return the key, or "" on timeout."""
+    try:
+        async with aio.timeout(interval_s):
+            return await pressed.get()
+    except TimeoutError:
+        return ""
+
+
+async def _take_snapshot(cache: Client, *, has_key: bool) -> client_top.ClusterSnapshot:
+    """Fetch the member list and the counters of every member, through the node if a member cannot be asked."""
+    cluster, urls = await cache.members()
+    if cluster["node"].get("secured") and not has_key:
+        urls = {member: url for member, url in urls.items() if member == cluster["node"]["id"]}
+    by_url = await cache.stats_of(set(urls.values()))
+    at, stats = time.monotonic(), {member: by_url[url] for member, url in urls.items() if url in by_url}
+    if any(member["state"] == "alive" and member["id"] not in stats for member in cluster["members"]):
+        with suppress(Refused):  # The first releases have no /v1/fleet.
+            stats = client_top.extract_stats(await cache.fleet()) | stats
+    return client_top.ClusterSnapshot(at, cluster, stats)
+
+
+async def bench(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache bench`: print the node's latency for each tier."""
+    from .bench import bench as measure
+
+    async with arguments.client_factory(arguments.url) as ordinary:  # It takes the same paths as a program's client.
+        times = await measure(ordinary, arguments.client_factory, arguments.count)
+    echo(json.dumps(times.to_dict()) if arguments.json else "\n".join(times.format_lines()))
+    return SUCCESS
+
+
+async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
+    """Run `edgecache doctor`: diagnose node and network problems."""
+    from .doctor import fetch_cluster, run_checks  # Deferred because no other command needs zeroconf.
+
+    tokens, keys = load_credentials(arguments.cluster_key)
+    url = normalize_url(arguments.url)
+    checks = await run_checks(url, tokens, keys)
+    show = echo if arguments.json else say
+    show("\n".join(format_checks(checks, as_json=arguments.json)))
+    if all(check.ok is not False for check in checks):
+        return SUCCESS
+    return NO_NODE if isinstance(await fetch_cluster(url, tokens, keys), str) else NOT_FOUND
+
+
+# -- keys -------------------------------------------------------------------------------------------------------
+
+
+def key_new(arguments: argparse.Namespace) -> int:
+    """Run `edgecache key new`: write a new cluster key to a file."""
+    create_key_file(Path(arguments.file))
+    if arguments.json:
+        echo(json.dumps({"file": arguments.file}))
+    else:
+        say(f"{arguments.file}: created a new cluster key. Copy it to every device (scp -p) and start each node with")
+        echo(f"edgecache-node --cluster-key {shlex.quote(arguments.file)} --listen 0.0.0.0:7440")
+        echo("Keep any other flags that a node already has, such as --encoder.")
+    return SUCCESS
+
+
+def key_rotate(arguments: argparse.Namespace) -> int:
+    """Run `edgecache key rotate`: add a new key to the key file while keeping the previous one valid."""
+    rotate(Path(arguments.file))
+    if arguments.json:
+        echo(json.dumps({"file": arguments.file}))
+    else:
+        say(f"{arguments.file}: added a new key; the previous key is still valid. Copy the file to every device")
+        echo(f"(scp -p) and restart the nodes one at a time. Then run edgecache key retire {arguments.file}")
+    return SUCCESS
+
+
+def key_retire(arguments: argparse.Namespace) -> int:
+    """Run `edgecache key retire`: complete a rotation by removing the previous key from the key file."""
+    retire(Path(arguments.file))
+    if arguments.json:
+        echo(json.dumps({"file": arguments.file}))
+    else:
+        say(f"{arguments.file}: removed the previous key. Copy the file to every device (scp -p) and restart")
+        echo("the nodes one at a time. After that, the previous key is rejected.")
+    return SUCCESS
+
+
+def key_token(arguments: argparse.Namespace) -> int:
+    """Run `edgecache key token`: print the bearer token derived from a cluster key."""
+    key = read_keys(Path(arguments.file))[0]
+    token = key.token
+    if arguments.read_only:
+        token = key.read_only_token
+    elif arguments.search:
+        token = key.search_token
+    echo(json.dumps({"token": token}) if arguments.json else token)
+    return SUCCESS

@@ -1,0 +1,1 @@
+"""`edgecache get`, `has`, `rm`, `ls`, `export` and `import`."""

@@ -1,0 +1,28 @@
+"""Explains why a command does not take a short digest in some place."""
+
+from __future__ import annotations
+
+import re
+
+from ....protocol.short_digests import DIGITS_MAX, DIGITS_MIN, NOT_SHA256, is_short_digest
+from ..support.terminal import short_digest
+
+_TOO_SHORT_DIGEST = re.compile(rf"(?:sha256:)?[0-9a-fA-F]{{5,{DIGITS_MIN - 1}}}", re.ASCII)
+_OTHER_CHECKSUM = re.compile(r"\\?(?:[0-9a-fA-F]{32}|[0-9a-fA-F]{40}) [ *]|(?:MD5|SHA1) ?\(.*\) ?=", re.ASCII)
+
+
+def describe_unusable(text: str) -> str:
+    """Explain why `text` was not expanded although it resembles a short digest, or return "" if it does not."""
+    if is_short_digest(text):
+        return "a short digest works only as an argument of get or has; standard input needs all 64 hexadecimal digits"
+    if _TOO_SHORT_DIGEST.fullmatch(text):
+        return f"expected a file or 64 hexadecimal digits; get and has also take the first {DIGITS_MIN} to {DIGITS_MAX}"
+    if _OTHER_CHECKSUM.match(text):
+        return f"expected a line from sha256sum; {NOT_SHA256}"
+    return ""
+
+
+def describe_refused_delete(short: str) -> str:
+    """Explain why `rm` does not take a short digest, and how to find the whole one."""
+    command = f"edgecache ls -q | grep :{short_digest(short)}"
+    return f"a delete needs the whole digest, or the file; to find the digest, run: {command}"

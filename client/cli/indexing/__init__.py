@@ -1,0 +1,1 @@
+"""`edgecache put` and `encode`."""

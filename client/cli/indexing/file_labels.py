@@ -1,0 +1,153 @@
+"""`edgecache put --label`, which labels images with their files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from datetime import datetime
+from hashlib import blake2b
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+from ....protocol.errors import EdgeCacheError, InvalidValue
+from ....protocol.features import Features, Source
+from ....protocol.keys import EncoderIdentity, FeatureKey, format_digest
+from ....protocol.labels import URI_CHARS_MAX, create_label
+from ...arguments import get_encoder_arguments
+from ...client import get_core
+from ...errors import Refused
+from ...images.capture_time import choose_label_time
+from ...images.files import Unreadable
+from ..support.concurrency import RetryPolicy
+from ..support.device_id import claim_device_id
+from ..support.windows_paths import quote_windows_path
+
+if TYPE_CHECKING:
+    from ....protocol.labels import ImageLabel
+    from ...client import Client
+    from ...listing import Listing
+
+# A page of up to 1,000 entries costs about as much as this many requests for a label or for features.
+LABELS_PER_PAGE = 32
+# The listing ends with the page that reaches this, and other labels are sent. The hashes take about 50 MB.
+KNOWN_LABELS_MAX = 500_000
+
+
+def file_uri(path: str) -> str:
+    """Return a URI that distinguishes `path` from files of the same name in other directories or on other machines."""
+    return f"file://{quote(socket.gethostname())}{quote_path(path)}"
+
+
+def quote_path(path: str) -> str:
+    """Return the part of a file's URI that follows the host."""
+    if sys.platform == "win32":
+        return quote_windows_path(os.path.abspath(path))
+    above, parent, below = f"{path}/".rpartition("/../")
+    if parent:  # `abspath` would cancel a symlink against the `..`, and so name another file.
+        path = os.path.realpath(above + parent).rstrip("/") + "/" + below.lstrip("/")
+    return quote(os.fsencode(os.path.abspath(path)))  # pathlib would take a tenth of a rescan's time.
+
+
+class Labeler:
+    """Labels images with their files' names and times, and finds the files that the cluster has already indexed.
+
+    Only a listing can tell which those are, because anyone may have removed a label since the last run. The cluster
+    may hold far more entries than the command has files, so the listing advances in step with the requests that it
+    could have saved.
+    """
+
+    def __init__(self, cache: Client, retry: RetryPolicy) -> None:
+        self._cache = cache
+        self._retry = retry
+        self._device = claim_device_id()
+        self._listing: Listing | None = None
+        self._encoder: EncoderIdentity | None = None  # The one that is being listed.
+        self._is_listing_done = False
+        self._listing_lock = asyncio.Lock()
+        self._avoidable_requests = 0  # Those that the listing saved or might have saved, less the cost of its pages.
+        self._known: set[bytes] = set()
+
+    async def find_indexed(
+        self, digest: bytes, path: str, captured: datetime | None, *, is_familiar: bool
+    ) -> FeatureKey | None:
+        """Return the key of a file that the cluster lists with both its features and its label, or else None.
+
+        A file that `is_familiar` from an earlier scan is probably cached, so the request for its features counts
+        toward the next page. New files never make the listing advance.
+        """
+        try:
+            wanted = _hash_label(format_digest(digest), self._create_label(path, captured))
+        except InvalidValue:  # `label` reports it.
+            return None
+        if await self._search_listing(wanted):
+            assert self._encoder is not None
+            self._avoidable_requests += 2  # One for the features and one for the label.
+            return FeatureKey(digest, self._encoder)
+        if is_familiar:
+            self._avoidable_requests += 1
+        return None
+
+    def _create_label(self, path: str, captured: datetime | None) -> ImageLabel:
+        uri = file_uri(path)
+        uri = uri if len(uri) <= URI_CHARS_MAX else ""
+        return create_label(path, "", choose_label_time(path, captured), time.time(), uri, self._device)
+
+    async def label(self, image: Features | bytes, path: str, captured: datetime | None) -> None:
+        """Label `image` with its file. Raises `Unreadable`, which affects only this file, on failure."""
+        try:
+            label = self._create_label(path, captured)
+            if (
+                isinstance(image, Features)
+                and image.source is not Source.ENCODER
+                and await self._is_stored(image.key, label)
+            ):
+                return
+            key = image.key if isinstance(image, Features) else image
+            await self._retry.run(lambda: get_core(self._cache).send_label(key, label))
+        except (InvalidValue, Refused) as error:
+            raise Unreadable(path, f"cached, but not labeled: {error}") from None
+
+    async def _is_stored(self, key: FeatureKey, label: ImageLabel) -> bool:
+        if self._listing is None:
+            name, version = get_encoder_arguments(key.encoder)
+            self._listing, self._encoder = self._cache.entries(encoder=name, version=version), key.encoder
+        if key.encoder != self._encoder:  # The node has switched models, so the listing says nothing any more.
+            async with self._listing_lock:
+                self._known.clear()
+                self._is_listing_done = True
+            return False
+        if await self._search_listing(_hash_label(format_digest(key.digest), label)):
+            return True
+        self._avoidable_requests += 1
+        return False
+
+    async def _search_listing(self, wanted: bytes) -> bool:
+        """Return whether the hash of a label is among the pages that have paid off so far."""
+        if self._listing is not None and self._encoder is not None and wanted not in self._known:
+            async with self._listing_lock:
+                while self._avoidable_requests >= LABELS_PER_PAGE and not self._is_listing_done:
+                    self._avoidable_requests -= LABELS_PER_PAGE
+                    await self._fetch_page(self._listing, self._encoder)
+        return wanted in self._known
+
+    async def _fetch_page(self, listing: Listing, encoder: EncoderIdentity) -> None:
+        page = None
+        with suppress(EdgeCacheError):  # The labels are then sent, which reports any lasting problem.
+            page = await listing.fetch_page()
+        if page is None:
+            self._is_listing_done = True
+            return
+        for entry in page[0].entries:
+            is_same_version = entry.version == encoder.version or encoder.is_spelled(entry.version)
+            if entry.encoder == encoder.name and is_same_version and not entry.is_query:
+                self._known.update(_hash_label(entry.digest, label) for label in entry.labels if not label.camera)
+        self._is_listing_done = len(self._known) >= KNOWN_LABELS_MAX
+
+
+def _hash_label(digest: str, label: ImageLabel) -> bytes:
+    fields = digest, label.name, label.camera, label.time, label.uri, label.device
+    return blake2b(ascii(fields).encode(), digest_size=16).digest()

@@ -1,0 +1,174 @@
+"""`edgecache run`, which runs an unmodified program with its vision models cached."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import shutil
+import signal
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ....common import private_node
+from ....common.escaping import echo, escape_controls
+from ....protocol.errors import InvalidValue
+from ....protocol.namespaces import Namespace
+from ... import environment
+from ...defaults import DEFAULT_TIMEOUT_S
+from ...integrations.programs.hook import sitecustomize as hook
+from ...integrations.programs.tally import Tally, list_uncalled_models, read_total
+from ...transports.urls import normalize_url
+from ..support.formatting import fail
+from ..support.terminal import say
+from .supervisor import exit_like, supervise
+
+# The exit statuses that shells and `env` use.
+CANNOT_EXECUTE: Final = 126
+NO_SUCH_PROGRAM: Final = 127
+
+_LISTED_MODELS_MAX: Final = 3
+_NO_SUMMARY: Final = "edgecache: the program replaces this process, so there is no summary; see `edgecache status`"
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Run the program, print a summary of all its processes, and end as the program did."""
+    command: list[str] = arguments.program
+    if command[0] == "--":
+        command = command[1:]
+    if not command or not command[0]:
+        return fail(NO_SUCH_PROGRAM, "cannot run '': expected the name of a program")
+    variables = _build_environment(arguments)
+    if arguments.exec or (_is_service() and not arguments.json):
+        return _replace_process(command, variables, arguments)
+    with tempfile.TemporaryDirectory(prefix="edgecache-run-", ignore_cleanup_errors=True) as directory:
+        try:
+            status = supervise(command, variables | {hook.DIRECTORY_VARIABLE: os.path.abspath(directory)})
+        except OSError as error:
+            return _report_failed_start(command, error)
+        total = read_total(Path(directory))
+        is_lost = not os.path.isdir(directory)
+        if is_lost:
+            total.notes.append(f"the counts are unknown, because {directory} was deleted")
+        elif uncalled := list_uncalled_models(Path(directory)):
+            total.notes.append(_explain_uncalled(uncalled))
+        elif not (total.hits or total.misses or total.bypasses or total.notes):
+            total.notes.append(_explain_no_calls(total, Path(directory)))
+    with suppress(OSError):  # A closed standard error must not change the exit status.
+        if arguments.json:
+            echo(msgspec.json.encode(total).decode(), file=sys.stderr)
+        else:
+            summary = total.notes[0] if is_lost else format_summary(total, arguments.runtime)
+            say(f"edgecache: {escape_controls(summary)}", sys.stderr)
+        sys.stderr.flush()
+    exit_like(status)
+
+
+def _is_service() -> bool:
+    """Return whether a service manager or container engine expects the program to have this process's ID."""
+    return os.getpid() == 1 or any(map(os.environ.get, ("NOTIFY_SOCKET", "LISTEN_PID")))
+
+
+def _replace_process(command: list[str], variables: dict[str, str], arguments: argparse.Namespace) -> int:
+    """Become the program, or return the exit status if it cannot be started."""
+    if arguments.json:
+        raise InvalidValue("--json does not apply with --exec, which prints no summary")
+    if sys.platform == "win32":
+        raise InvalidValue("--exec is not available on Windows, where a process cannot be replaced")
+    if shutil.which(command[0]):
+        with suppress(OSError):
+            say(_NO_SUMMARY, sys.stderr)
+            sys.stderr.flush()
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that.
+        signal.signal(number, signal.SIG_DFL)
+    try:  # No file can be created under the null device, so the program's processes keep no counts.
+        os.execvpe(command[0], command, variables | {hook.DIRECTORY_VARIABLE: os.devnull})
+    except OSError as error:
+        return _report_failed_start(command, error)
+
+
+def format_summary(total: Tally, runtime: str) -> str:
+    """Return the counts, followed by the most frequent reason for a bypass and the notes."""
+    details = list(total.notes)
+    if total.bypasses:
+        reason = max(total.bypasses, key=total.bypasses.__getitem__)
+        calls = _count(sum(total.bypasses.values()), "call", "calls")
+        qualifier = "most often " if len(total.bypasses) > 1 else ""
+        details.insert(0, f"{calls} bypassed the cache ({qualifier}{reason})")
+    if not (total.hits or total.misses):
+        return f"nothing was cached: {'; '.join(details)}"
+    counts = f"{_count(total.hits, 'hit', 'hits')}, {_count(total.misses, 'miss', 'misses')}"
+    if runtime == "native":
+        counts += f" ({total.native_misses:,} on the native runtime)"
+    outcome = "saved" if total.saved_s >= 0 else "lost to lookups"
+    return "; ".join([f"{counts}, {abs(total.saved_s):,.1f} s {outcome}", *details])
+
+
+def _count(number: int, singular: str, plural: str) -> str:
+    return f"{number:,} {singular if number == 1 else plural}"
+
+
+def _explain_uncalled(names: list[str]) -> str:
+    """Telling these causes apart would take a hook on the model's layers, which the program could notice."""
+    listed = ", ".join(names[:_LISTED_MODELS_MAX])
+    if len(names) > _LISTED_MODELS_MAX:
+        listed += f" and {len(names) - _LISTED_MODELS_MAX} more"
+    return (
+        f"no image reached a cached model of the class {listed} "
+        "(it was used only through a part that is not cached, a copy or compiled code, or not at all)"
+    )
+
+
+def _explain_no_calls(total: Tally, directory: Path) -> str:
+    if total.models:
+        return "no image reached a cached model"
+    if (directory / hook.NO_PIXELS_FILE).exists():
+        return "no model that was loaded with from_pretrained takes pixel_values"
+    if (directory / hook.STARTED_FILE).exists():
+        return (
+            "no vision model was loaded with transformers' from_pretrained or llama-cpp-python, and no class of timm "
+            "or OpenCLIP with its own load_state_dict, in the Python processes that edgecache could observe"
+        )
+    return "the program started no Python process that edgecache could observe"
+
+
+def _build_environment(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return the program's environment. A bad option raises here, instead of leaving the program uncached."""
+    if arguments.timeout != DEFAULT_TIMEOUT_S:
+        raise InvalidValue("--timeout does not apply to run, whose lookups adapt to the model's speed")
+    variables = dict(os.environ)
+    if arguments.url is not None:
+        if arguments.url != private_node.URL:
+            normalize_url(arguments.url)
+        variables[environment.URL] = arguments.url
+    if arguments.namespace is not None:
+        variables[environment.NAMESPACE] = _locate_file("namespace", arguments.namespace)
+        Namespace(environment.read_secret(arguments.namespace))
+    # An unreadable key in the environment is no error, because it may be meant for the node.
+    if arguments.cluster_key != environment.get_variable(environment.CLUSTER_KEY):
+        variables[environment.CLUSTER_KEY] = _locate_file("cluster key", arguments.cluster_key)
+        environment.load_credentials(arguments.cluster_key)
+    variables[hook.RUNTIME_VARIABLE] = arguments.runtime
+    variables[hook.PTH_VARIABLE] = "1"
+    paths = os.path.dirname(os.path.abspath(hook.__file__)), variables.get("PYTHONPATH")
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    return variables
+
+
+def _locate_file(label: str, file: str) -> str:
+    """Return a path under which every process of the program can read `file`, whatever its working directory."""
+    if os.path.exists(file) and not os.path.isfile(file):
+        raise InvalidValue(f"{label} {file!a}: expected a regular file, because each process of the program reads it")
+    return os.path.abspath(file)
+
+
+def _report_failed_start(command: list[str], error: OSError) -> int:
+    message = f"cannot run {command[0]!a}: {error.strerror}"
+    if command[0].endswith(".py") and os.path.isfile(command[0]):
+        message += f"; put python before it, as in: edgecache run python {shlex.quote(command[0])}"
+    return fail(NO_SUCH_PROGRAM if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE, message)

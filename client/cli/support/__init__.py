@@ -1,0 +1,1 @@
+"""What several commands share: their client, inputs, outputs and messages."""
