@@ -20,6 +20,9 @@ groups:
       - alert: CloudFails
         expr: edgecache_degraded{component="cloud"} == 1
         for: 15m
+      - alert: TaskFails  # The node's log has the traceback.
+        expr: edgecache_degraded{component="tasks"} == 1
+        for: 5m
       - alert: FilesLost
         expr: max(edgecache_lost_files) > 0
       - alert: MemoryShort  # Other programs have made the cache shrink.

@@ -129,11 +129,13 @@ async def test_a_failing_task_does_not_stop_the_others_from_ending() -> None:
         finally:
             raise OSError("the disk is gone")
 
+    reports = collect_reports()
     tasks.start(fail())
     other = tasks.start(asyncio.sleep(60))
     await asyncio.sleep(1)
     await tasks.close()
     assert other.cancelled()
+    assert reports == ["the disk is gone"]
 
 
 @in_virtual_time
