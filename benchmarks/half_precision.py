@@ -1,4 +1,4 @@
-"""Measures SmolVLM's tower in bfloat16, in torch and with `runtime="native"`. Writes docs/benchmarks.md.
+"""Measures SmolVLM's tower in bfloat16, in torch and with `runtime="native"`. Writes benchmarks/README.md.
 
     python -m benchmarks.half_precision [--quick] [--print]
 

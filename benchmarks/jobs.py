@@ -1,8 +1,8 @@
 """Measures whole jobs in wall time, each beside its alternatives in the same run. Writes benchmarks/README.md.
 
-    python -m benchmarks.jobs [--quick] [--print] [--clip CLIP]
+    python -m benchmarks.jobs [--quick] [--print]
 
-Run it on an idle machine. The first run also downloads the models.
+Run it on an idle machine.
 """
 
 from __future__ import annotations
@@ -23,11 +23,10 @@ PACKAGES = ("numpy", "Pillow", "joblib")
 def main() -> None:
     parser = argparse.ArgumentParser(prog=WRITER, description=__doc__)
     report.add_output_options(parser)
-    parser.add_argument("--clip", default=jobs_files.CLIP, help="a fixed camera's video (default: an animation)")
     options = parser.parse_args()
     print(f"load when it started: {os.getloadavg()[0]:.1f}", flush=True)
     sizes = {"photos": 20, "rounds": 1} if options.quick else {}
-    rows = jobs_files.measure(clip=options.clip, **sizes)
+    rows = jobs_files.measure(**sizes)
     date = time.strftime("%Y-%m-%d", time.gmtime())
     table = report.Table("Whole jobs, in wall time unless stated otherwise", HEADINGS, rows)
     sections = [report.provenance(WRITER, date, {}, PACKAGES), table.markdown()]

@@ -7,7 +7,6 @@ affect its time, and larger ones would lower the share of bytes read and slow do
 
 from __future__ import annotations
 
-import asyncio
 import io
 import os
 import statistics
@@ -27,10 +26,8 @@ from PIL import Image
 
 from . import images, servers
 from .report import JobRow, compare_times
-from .scenes import DOCS, expose, load_photo
-from .video import Encoder, Trial, encode_clip
+from .scenes import expose, load_photo
 
-CLIP = str(DOCS / "corridor.mp4")
 PHOTOS, LARGE_PHOTOS, ROUNDS = 10_000, 50, 9
 _SCRIPT = """
 import numpy as np
@@ -45,14 +42,13 @@ embed("a")
 """
 
 
-def measure(clip: str = CLIP, photos: int = PHOTOS, rounds: int = ROUNDS) -> list[JobRow]:
+def measure(photos: int = PHOTOS, rounds: int = ROUNDS) -> list[JobRow]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as name, servers.node() as node:
         folder, url = Path(name), f"http://{node.http[0]}:{node.http[1]}"
         with mock.patch.dict(os.environ, EDGECACHE_URL=url, PYTHONDONTWRITEBYTECODE=""):  # Users cache bytecode.
             digests = write_photos(folder / "small", photos, (1280, 960))
             write_photos(folder / "large", min(photos, LARGE_PHOTOS), (4032, 3024))
             settled_at = time.monotonic() + SETTLE_S + 1
-            frames = asyncio.run(measure_frames(clip))
             os.sync()
             script = measure_script(folder, rounds)
             time.sleep(max(0.0, settled_at - time.monotonic()))
@@ -61,7 +57,6 @@ def measure(clip: str = CLIP, photos: int = PHOTOS, rounds: int = ROUNDS) -> lis
                     *measure_rescan(folder / "small", digests),
                     measure_hit(folder / "large", rounds),
                     script,
-                    *frames,
                 ]
 
 
@@ -143,23 +138,6 @@ def measure_script(folder: Path, rounds: int) -> JobRow:
     ours_s, joblib_s = take_turns(rounds, lambda: run("edgecache"), lambda: run("joblib"))
     assert not any(outputs[2:]), "a timed run missed"
     return compare_times("A script with one hit", ours_s, "joblib", joblib_s)
-
-
-async def measure_frames(clip: str) -> list[JobRow]:
-    encoder = Encoder("dinov2-small")
-    tolerant, strict = (Trial(encoder, 0.9, 1, ignore_small_changes) for ignore_small_changes in (True, False))
-    for frame in encode_clip(clip, encoder):
-        await tolerant.present(frame)
-        await strict.present(frame)
-    job = f"Frames of {Path(clip).name} reused with `--ignore-small-changes`, pooled, at 0.9"
-    alternative = "Without that option"
-    our_share, their_share = (f"{trial.reused / trial.frames:.0%}" for trial in (tolerant, strict))
-    our_errors, their_errors = (f"{trial.below} of {trial.reused}" for trial in (tolerant, strict))
-    ratio = f"{tolerant.reused / strict.reused:.2f}" if strict.reused else ""
-    return [
-        (job, our_share, alternative, their_share, ratio),
-        ("Reused frames below that promise", our_errors, alternative, their_errors, ""),
-    ]
 
 
 def take_turns(rounds: int, *jobs: Callable[[], object]) -> list[float]:

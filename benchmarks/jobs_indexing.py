@@ -19,7 +19,6 @@ import warnings
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 
@@ -111,7 +110,7 @@ class UsualScript:
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.libraries = self._process.stdout.readline().strip()
         if not self.libraries:
-            sys.exit(f"The usual script failed under {python}. It needs torchvision, transformers and pillow-heif.")
+            sys.exit(f"The usual script failed under {python}. It needs torch, transformers and pillow-heif.")
 
     def index(self, folder):
         print(folder, file=self._process.stdin, flush=True)
@@ -173,12 +172,11 @@ def measure(usual_python, count=None, rounds=ROUNDS) -> cpu_tables.Column:
     scripts = {f"{precision} script": OnnxScript(model) for precision, model in export_model().items()}
     cosines = measure_cosines(scripts, read_originals(KINDS[0]))  # This also warms up the scripts and the preset.
     worst = ", ".join(f"{cosines[name]:.4f}" for name in ("edgecache", *scripts))
-    notes = {"Worst cosine of the first three rows": worst, "Rounds": str(rounds)}
+    notes = {"Worst cosine: edgecache, float32, INT8": worst, "Rounds": str(rounds)}
     figures = {}
     with tempfile.TemporaryDirectory() as scratch, ExitStack() as stack:
-        if usual_python is not None:
-            scripts["usual script"] = stack.enter_context(closing(UsualScript(usual_python)))
-            notes["Libraries of the usual script"] = scripts["usual script"].libraries
+        scripts["usual script"] = stack.enter_context(closing(UsualScript(usual_python)))
+        notes["Libraries of the usual script"] = scripts["usual script"].libraries
         nodes = Nodes(Path(scratch))
         stack.callback(nodes.kill_all)
         contenders = {"edgecache": Installation(nodes)} | scripts
@@ -200,14 +198,12 @@ def main() -> None:
     parser.add_argument(
         "--usual-python",
         metavar="PYTHON",
-        default=sys.executable if find_spec("torchvision") else None,
-        help="an interpreter with torchvision, transformers and pillow-heif (default: this one, if it has torchvision)",
+        default=sys.executable,
+        help="the interpreter of the usual script, which resizes with torchvision if it has it (default: this one)",
     )
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds is {options.rounds}, expected at least 1")
-    if options.usual_python is None:
-        print("Omitting the usual script. Install torchvision, or pass --usual-python.", file=sys.stderr)
     sizes = {"count": 2, "rounds": 1} if options.quick else {"rounds": options.rounds}
     figures = measure(options.usual_python, **sizes)
     title = "Median wall time per file, without startup, and the range of the rounds' speedups"

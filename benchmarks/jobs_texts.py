@@ -1,4 +1,4 @@
-"""Measures embedding search texts with `siglip2-base`. Writes docs/benchmarks.md.
+"""Measures embedding search texts with `siglip2-base`. Writes benchmarks/README.md.
 
     python -m benchmarks.jobs_texts [--quick] [--print]
 

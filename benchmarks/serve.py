@@ -43,7 +43,6 @@ TURNS = [
     ("Second image", "coffee.jpg", "And what is this?"),
     ("Follow-up", None, "Would the two go together?"),
 ]
-FOLLOW_UP_TARGET, SLOWEST_TARGET = 0.35, 1.25
 PLAIN, CACHED, SECOND = "`transformers serve`", "Under `edgecache run`", "Then on a second device"
 FIRST = "The very first start under `edgecache run`"
 
@@ -147,30 +146,17 @@ def measure(model: str, rounds: int, homes: Path) -> dict[str, list[Chat]]:
 
 def tabulate(chats: dict[str, list[Chat]], edge: int | None) -> list[str]:
     expected = chats[PLAIN][0].answers
-    rows, medians_s = [], {}
+    rows = []
     for title, rounds in chats.items():
-        medians_s[title] = [median(chat.turns_s[turn] for chat in rounds) for turn in range(len(TURNS))]
+        medians_s = [median(chat.turns_s[turn] for chat in rounds) for turn in range(len(TURNS))]
         same = [ours == theirs for chat in rounds for ours, theirs in zip(chat.answers, expected, strict=True)]
-        times = [f"{seconds:.2f}" for seconds in medians_s[title]]
+        times = [f"{seconds:.2f}" for seconds in medians_s]
         counts = " or ".join(sorted({chat.counts for chat in rounds}))
         rows.append([title, str(len(rounds)), *times, counts, f"{sum(same)} of {len(same)}"])
-    ratios = [cached / plain for cached, plain in zip(medians_s[CACHED], medians_s[PLAIN], strict=True)]
-    follow_ups = [ratio for ratio, (_, photo, _) in zip(ratios, TURNS, strict=True) if photo is None]
-    targets = [
-        [name, f"{ratio:.2f}", f"{target}, {'met' if ratio <= target else 'missed'}"]
-        for name, ratio, target in (
-            ("Follow-up about one image", follow_ups[0], FOLLOW_UP_TARGET),
-            ("Follow-up about two images", follow_ups[1], FOLLOW_UP_TARGET),
-            ("The turn with the highest ratio", max(ratios), SLOWEST_TARGET),
-        )
-    ]
     tiling = f"images tiled at {edge} pixels" if edge else "one tile per image"
     title = f"Median seconds per turn: SmolVLM-256M in float32, {tiling}, up to {NEW_TOKENS} tokens per answer"
     headings = ["", "Chats", *(heading for heading, _, _ in TURNS), "Hits, misses", "Same answers"]
-    return [
-        Table(title, headings, rows).markdown(),
-        Table("Time under `edgecache run` ÷ uncached", ["Turn", "Ratio", "Target"], targets).markdown(),
-    ]
+    return [Table(title, headings, rows).markdown()]
 
 
 def main() -> None:

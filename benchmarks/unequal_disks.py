@@ -77,12 +77,11 @@ def main() -> None:
     seeds = range(parser.parse_args().seeds)
     rows = []
     for devices, ratio in itertools.product([3, 8], [10, 50]):
-        before = [run(measure_first_loss(devices, ratio, seed, has_rule=False)) for seed in seeds]
-        after = [run(measure_first_loss(devices, ratio, seed, has_rule=True)) for seed in seeds]
-        of_server = [format_shares([fill.of_server for fill in fills]) for fills in (before, after)]
-        of_all_disks = [format_shares([fill.of_all_disks for fill in fills]) for fills in (before, after)]
-        rows.append([str(devices), f"1:{ratio}", *of_server, *of_all_disks])
-    headings = ["Small devices", "Ratio", "Server's disk, without", "With the rule", "All disks, without", "With"]
+        fills = [run(measure_first_loss(devices, ratio, seed, has_rule=True)) for seed in seeds]
+        of_server = format_shares([fill.of_server for fill in fills])
+        of_all_disks = format_shares([fill.of_all_disks for fill in fills])
+        rows.append([str(devices), f"1:{ratio}", of_server, of_all_disks])
+    headings = ["Small devices", "Ratio", "Server's disk", "All disks"]
     print(Table("Fill at the first loss", headings, rows).markdown())
 
 

@@ -1,4 +1,4 @@
-"""The script of a model card: `Image.open`, transformers' torchvision processor, and the model in float32.
+"""The script of a model card: `Image.open`, transformers' image processor, and the model in float32.
 
 `jobs_indexing` runs this file with a repository and a commit, in an environment that need not have edgecache. It prints
 its libraries, and then the seconds that it took for each folder named on stdin.
@@ -6,12 +6,13 @@ its libraries, and then the seconds that it took for each folder named on stdin.
 
 import sys
 import time
+from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 
 import PIL.Image
 import pillow_heif
 import torch
-import torchvision
 import transformers
 
 BATCH = 8
@@ -19,7 +20,8 @@ BATCH = 8
 
 def main(repository: str, commit: str) -> None:
     pillow_heif.register_heif_opener()
-    processor = transformers.AutoImageProcessor.from_pretrained(repository, revision=commit, backend="torchvision")
+    backend = "torchvision" if find_spec("torchvision") else "pil"
+    processor = transformers.AutoImageProcessor.from_pretrained(repository, revision=commit, backend=backend)
     model = transformers.AutoModel.from_pretrained(repository, revision=commit).eval()
 
     @torch.inference_mode()
@@ -27,8 +29,8 @@ def main(repository: str, commit: str) -> None:
         return model(**processor(images=images, return_tensors="pt")).pooler_output
 
     embed([PIL.Image.new("RGB", (640, 480))] * BATCH)  # Warms up.
-    libraries = torch, torchvision, transformers
-    print(", ".join(f"{library.__name__} {library.__version__}" for library in libraries), flush=True)
+    libraries = "torch", "Pillow" if backend == "pil" else backend, "transformers"
+    print(", ".join(f"{name} {version(name)}" for name in libraries), flush=True)
     for line in sys.stdin:
         started = time.perf_counter()
         files = sorted(Path(line.rstrip("\n")).iterdir())

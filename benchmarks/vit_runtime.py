@@ -3,7 +3,7 @@
     python -m benchmarks.vit_runtime [--preset NAME] [--quick] [--print] [--count N] [--photos DIRECTORY]
 
 Everything runs on one thread and is timed by CPU time. A speedup is the median of the images' ratios.
-With the default images, it writes docs/benchmarks.md. The exported models are kept in the virtual environment.
+With the default images, it updates a published table. The exported models are kept in the virtual environment.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from .miss import PHOTOS, TRANSFORMERS, load_baselines, make_jpegs
 
 PRESET = "**edgecache preset**"
 PACKAGES = ("onnxruntime", "openvino", "torch")
+PUBLISHED = ("dinov2-small", "siglip2-base")
 COUNT = 15
 FALLBACK_COUNT = 3  # The slower kernels would otherwise take most of the run.
 
@@ -77,7 +78,8 @@ def main():
     parser.add_argument("--photos", type=Path, default=PHOTOS)
     options = parser.parse_args()
     figures = measure(PRESETS[options.preset], make_jpegs(options.photos, 1 if options.quick else options.count))
-    is_written = report.is_written(options) and (options.count, options.photos) == (COUNT, PHOTOS)
+    has_table = options.preset in PUBLISHED and (options.count, options.photos) == (COUNT, PHOTOS)
+    is_written = has_table and report.is_written(options)
     writer = f"python -m benchmarks.vit_runtime --preset {options.preset}"
     cpu_tables.publish(writer, options.preset, figures, PACKAGES, is_written=is_written)
 

@@ -1,6 +1,6 @@
 """Runs the code of docs/vlm.md without edgecache, with the native runtime, and on a second device.
 
-    python -m benchmarks.vlm [--quick] [--print]  # the time to the first token, which it writes to docs/benchmarks.md
+    python -m benchmarks.vlm [--quick] [--print]  # the time to the first token, for benchmarks/README.md
     python -m benchmarks.vlm --accuracy FOLDER    # the worst token and the changed answers, with one tile
 
 Each device is a process on this machine, and they take turns. Times cover the guide's `ask`, including preprocessing.
