@@ -8,7 +8,8 @@ import sys
 import time
 from pathlib import Path
 
-from . import images, operations, report, servers
+from benchmarks.node import operations
+from benchmarks.support import images, report, servers
 
 DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from benchmarks.cpu_tables import ROOT, UNMEASURED, name_machine, read_columns, write_column
+from benchmarks.support.cpu_tables import ROOT, UNMEASURED, name_machine, read_columns, write_column
 
 WRITER = "python -m benchmarks.example"
 

@@ -16,7 +16,7 @@ from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from benchmarks.overload import run_cameras
+from benchmarks.cluster.overload import run_cameras
 
 ENCODE_S = 0.5
 # Whether each device has an encoder, and the devices that the cameras use.

@@ -23,7 +23,7 @@ from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
-from benchmarks.repair import simulate
+from benchmarks.cluster.repair import simulate
 
 ENCODER = EncoderIdentity.declared("mine", "1")
 NUMBERS = range(300)

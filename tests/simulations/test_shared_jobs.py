@@ -11,7 +11,7 @@ from edgecache.protocol.errors import EncoderBusy, StaysHere, UndecodableImage
 from edgecache.simulations.machines.links import LINKS, MEGABIT
 from edgecache.simulations.machines.virtual_time import in_virtual_time, run
 
-from benchmarks.shared_jobs_simulated import count_encodes, measure_speedup, put_folder, start_fleet
+from benchmarks.cluster.shared_jobs_simulated import count_encodes, measure_speedup, put_folder, start_fleet
 
 PHOTO_BYTES = 600_000
 

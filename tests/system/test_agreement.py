@@ -13,8 +13,8 @@ import pytest
 from edgecache.simulations.machines import modeled
 from edgecache.simulations.replay import load_requests
 
-from benchmarks import agreement
-from benchmarks.agreement import Calibration, Side, compare
+from benchmarks.simulator import agreement
+from benchmarks.simulator.agreement import Calibration, Side, compare
 from tests import forks
 from tests.system.nodes import Nodes
 

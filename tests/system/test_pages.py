@@ -47,7 +47,7 @@ NOT_RUN = {
     r"(podman|kubectl|vllm)\b": "takes a program that the tests do not have",
     r"make\b": "takes minutes",
     r".*from_pretrained\(": "fetches a model",
-    r".*runtime=.native": "needs that model, and benchmarks/vlm.py runs it",
+    r".*runtime=.native": "needs that model, and benchmarks/cached/vlm.py runs it",
     r".*\bmlx_vlm\.": "is for a Mac",
     r"from llama_cpp\b": "takes a library that is built for a quarter of an hour",
     r"edgecache doctor\b": "searches the whole network, for three seconds",

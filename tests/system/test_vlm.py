@@ -91,7 +91,7 @@ def test_real_model_runs_no_vision_tower_on_a_second_node(nodes: Nodes, family: 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_architecture_sweep_gives_identical_logits(nodes: Nodes) -> None:
-    from benchmarks.architectures import ARCHITECTURES, PER_CALL, PER_IMAGE, WRONG, sweep
+    from benchmarks.cached.architectures import ARCHITECTURES, PER_CALL, PER_IMAGE, WRONG, sweep
 
     outcomes = sweep(list(ARCHITECTURES), nodes.start("--no-encoder", "--no-mdns", "--memory", "256MiB").url)
     assert not outcomes[WRONG]

@@ -42,7 +42,7 @@ from edgecache.simulations.consistency.numbered import numbered_key, numbered_pa
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from edgecache.simulations.promises.site import StallingEncoder
 
-from benchmarks.shared_jobs_simulated import put_folder
+from benchmarks.cluster.shared_jobs_simulated import put_folder
 from tests.spies import watch
 
 KEY = FeatureKey(bytes(32), EncoderIdentity.declared("tiny", "1"))

@@ -1,4 +1,4 @@
-"""The chat workload matches the real conversation in `benchmarks/chat.py`."""
+"""The chat workload matches the real conversation in `benchmarks/cached/chat.py`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from edgecache.simulations.workloads.chat import Chat
 from edgecache.simulations.workloads.requests import Requests
 from edgecache.simulations.world import simulate
 
-from benchmarks.chat import TURNS
+from benchmarks.cached.chat import TURNS
 
 
 def one_chat(devices: int) -> Requests:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from edgecache.client.cli.cameras.json_lines import JsonLinesWriter
 
-from benchmarks.scenes import expose
+from benchmarks.support.scenes import expose
 from tests import forks
 from tests.client.video.films import CORRIDOR, film
 from tests.client.video.web_camera import REFUSING

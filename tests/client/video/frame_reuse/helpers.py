@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.scenes import expose, load_photo
+from benchmarks.support.scenes import expose, load_photo
 
 SCENE = load_photo(Path(__file__).parents[4] / "docs/photos/coffee.jpg", (480, 270))
 EMPTY = list(expose(SCENE, 10, np.random.default_rng(1)))

@@ -8,7 +8,7 @@ from edgecache import Client, SyncClient
 from edgecache.client.cli.cameras.watch_config import read_cameras
 from edgecache.client.cli.support.command_client import CommandClient
 
-from benchmarks.scenes import draw_person, write_clip
+from benchmarks.support.scenes import draw_person, write_clip
 from tests.client.cli.camera_configs import DEFAULTS, YARD, write_config
 
 from .helpers import BLIND, EMPTY, NOWHERE

@@ -12,7 +12,7 @@ from edgecache.client.video.frame_reuse.local_motion import discount_motion
 from edgecache.client.video.frame_reuse.thumbnails import make_thumbnail, thumbnail_from_array
 from PIL import Image, ImageDraw, ImageFont
 
-from benchmarks.scenes import draw_counters, draw_person, expose, shift, sway
+from benchmarks.support.scenes import draw_counters, draw_person, expose, shift, sway
 from tests.client.video.films import bmp
 from tests.seeds import soaked
 

@@ -18,7 +18,7 @@ from edgecache.protocol.messages import Encode, EncodeEstimate, Missing, NotEnco
 from edgecache.protocol.texts import wrap_text
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from benchmarks.shared_jobs_simulated import start_fleet
+from benchmarks.cluster.shared_jobs_simulated import start_fleet
 from tests.fakes import OWN
 
 IMAGE = b"\xff\xd8\xff an image"

@@ -11,7 +11,7 @@ from edgecache.node.lookup.similarity.vectors import BLOCK_ROWS_MIN, Embeddings,
 from edgecache.protocol import native
 from edgecache.protocol.pooling import normalize
 
-from benchmarks.similar_recall import build_table, finish, measure_recall, search
+from benchmarks.search.similar_recall import build_table, finish, measure_recall, search
 from tests.spies import watch
 
 from .helpers import VECTORS, key
