@@ -112,7 +112,7 @@ async def _idle(size: int, minutes: float) -> tuple[float, float, int]:
         await asyncio.sleep(minutes * 60)
         sent = sum(host.bytes_sent for host in hosts) - bytes_before
         packets = sum(host.datagrams_sent for host in hosts) - packets_before
-        connections = sum(node.counters()["peer_connections"] for node in cluster.nodes)
+        connections = sum(node.status.counters()["peer_connections"] for node in cluster.nodes)
         per_node = size * minutes * 60
         return sent / per_node, (sent + packets * IP_HEADERS_BYTES) / per_node, connections // 2
 

@@ -32,7 +32,7 @@ import aiohttp
 import edgecache
 import numpy as np
 from edgecache.encoder.presets import PRESETS
-from edgecache.node.peers.offer_table import DelegationPolicy
+from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol.keys import digest_of
 from edgecache.simulations.machines import virtual_time
 from edgecache.simulations.machines.devices import DEVICES, DeviceProfile

@@ -52,7 +52,7 @@ async def _measure_written_bytes(seconds: int, repeat_every: int, *, spares_disk
                 await request(second - 60)
             await asyncio.sleep(0.9)
         await node.store.flush()
-        return node.counters()["tiers"]["disk"]["written_bytes"]
+        return node.status.counters()["tiers"]["disk"]["written_bytes"]
 
 
 def main() -> None:

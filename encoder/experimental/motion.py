@@ -1,6 +1,6 @@
 """Motion compensation: warps a key frame's tokens to match a later frame and reports the residual per token.
 
-Streams do not use this because the gain is too small (`benchmarks.video_options`). It may help with other models and
+Streams do not use this because the gain is too small. It may help with other models and
 scenes, or where individual tokens can be recomputed.
 
 Block matching, as in video codecs, finds each patch of the new frame in the old one. It minimizes the sum of absolute

@@ -2,7 +2,7 @@
 
 Queries, keys, values and results have shape (batch, heads, tokens, dim). These methods are intended for models trained
 with them, and they change the features of other models substantially. `contributing/encoder-techniques.md` reports the
-error, and `python -m benchmarks.attention` the token count at which each becomes faster.
+error, and `python -m benchmarks.encoders.attention` the token count at which each becomes faster.
 """
 
 from __future__ import annotations

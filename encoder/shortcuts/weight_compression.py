@@ -1,7 +1,7 @@
 """Magnitude pruning, which `edgecache-encoder train --sparsity` applies during distillation.
 
-Sparsity gives no speedup on a CPU, because a dense matmul does not skip zeros. `python -m benchmarks.sparse` measures
-this.
+Sparsity gives no speedup on a CPU, because a dense matmul does not skip zeros. `python -m benchmarks.encoders.sparse`
+measures this.
 """
 
 from __future__ import annotations

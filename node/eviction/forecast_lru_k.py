@@ -72,7 +72,7 @@ class ForecastLRUK(Generic[Key]):
     they are read, usually by the ranking.
 
     All of this runs on the event loop. With 100,000 entries it takes 1.5 ms per 128 evictions, or 2.9 µs per request
-    (`benchmarks/eviction.py`). A thread would have to copy its input and would make results depend on timing.
+    (`benchmarks/storage/eviction.py`). A thread would have to copy its input and would make results depend on timing.
 
     Training is online. Each ranking saves the model inputs of some entries. Once the horizon has passed, those entries
     are labeled by whether they were accessed, even if they have been evicted.

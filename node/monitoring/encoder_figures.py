@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ..validity.versions.registry import EncoderRegistry
     from .savings import SavingsMeter
 
-MEMORY_STEP_KEYS = 512  # A step takes about a millisecond (python -m benchmarks.figures).
+MEMORY_STEP_KEYS = 512  # A step takes about a millisecond.
 SMALL_ENTRIES_MAX = 2048
 WAIT_S = 0.5  # Half of the time that a member waits for a report.
 CPU_SHARE = 0.01  # A count is reused for long enough to keep counting below this share of a core.

@@ -16,8 +16,8 @@ class Chat:
     """Each device starts `per_hour` chats per hour, and each turn requests the features of every image so far.
 
     Each turn adds an image until there are `pictures`, so five turns about two images make nine requests.
-    `benchmarks/chat.py` runs the same chat with a real model. With probability `overlap`, an image is drawn from a
-    shared, Zipf-distributed set of `catalogue` images; otherwise it is new. With probability `returns`, the chat
+    `benchmarks/cached/chat.py` runs the same chat with a real model. With probability `overlap`, an image is drawn from
+    a shared, Zipf-distributed set of `catalogue` images; otherwise it is new. With probability `returns`, the chat
     resumes for another `turns` turns after a mean of `returns_h` hours.
     """
 

@@ -1,9 +1,9 @@
 """Tracks the arena's allocated ranges and resident pages, without touching the memory itself.
 
-`benchmarks/fragmentation.py` measures fragmentation. A full arena loses 1 to 2% with a single size or a mix from 0.5
-KB to 1 MB, and 2.5% (3.3% at worst) if small sizes change over time. This includes the 1/64 reserved for incoming
-payloads. Without compaction (`sparse_blocks`), changing sizes cost 5.5% (8.8% at worst). With 16 KiB pages instead of 4
-KiB, the loss is 1 to 3% (4.2% at worst), and with 64 KiB pages it is 1 to 5% (6.0% at worst).
+`benchmarks/storage/fragmentation.py` measures fragmentation. A full arena loses 1 to 2% with a single size or a mix
+from 0.5 KB to 1 MB, and 2.5% (3.3% at worst) if small sizes change over time. This includes the 1/64 reserved for
+incoming payloads. Without compaction (`sparse_blocks`), changing sizes cost 5.5% (8.8% at worst). With 16 KiB pages
+instead of 4 KiB, the loss is 1 to 3% (4.2% at worst), and with 64 KiB pages it is 1 to 5% (6.0% at worst).
 """
 
 from __future__ import annotations
