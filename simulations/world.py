@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from ..common.tasks import TaskSet, spawn
+from ..common.tasks import TaskSet, spawn, start_call
 from ..node.eviction.policies import POLICIES
 from ..node.lookup.results import FoundFeatures
 from ..node.peers.work_sharing.offer_table import DelegationPolicy
@@ -171,7 +171,7 @@ class World:
             freeze_heap()
             self._started_at = asyncio.get_running_loop().time()
             self._progress(0.0, f"{self.devices} devices connected")
-            faults = [spawn(FAULTS[name](self)) for name in self._scenario.faults]
+            faults = [start_call(FAULTS[name](self)) for name in self._scenario.faults]
             sampler = spawn(self._read_meter_hourly())
             ticker = spawn(self._report_idle_progress())
             filler = spawn(self._fill_bucket())

@@ -154,7 +154,7 @@ async def restart_with_slow_load(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) 
     """Store value 1 under key 0, and restart the node with a disk that takes 8 s to load."""
 
     async def write(self, work, *args):
-        await asyncio.sleep(8 if work.__name__ == "recover" else 0)
+        await asyncio.sleep(8 if getattr(work, "__name__", "") == "recover" else 0)
         return work(*args)
 
     await put(fleet.cluster.nodes[0], 0, 1)

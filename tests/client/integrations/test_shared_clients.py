@@ -1,5 +1,6 @@
 """A process has one client for each configuration, however many functions it decorates or unpickles."""
 
+import copy
 import pickle
 import threading
 from multiprocessing.reduction import ForkingPickler
@@ -14,7 +15,8 @@ URL = "http://127.0.0.1:1"
 
 @pytest.fixture(autouse=True)
 def no_clients(monkeypatch):
-    monkeypatch.setattr(shared_clients, "_clients", {})
+    monkeypatch.setattr(shared_clients, "_clients", copy.copy(shared_clients._clients))
+    shared_clients._clients.clear()
     monkeypatch.setenv("EDGECACHE_URL", URL)
 
 
@@ -39,8 +41,8 @@ def test_new_namespace_gets_a_new_client(monkeypatch, tmp_path):
     assert len({*clients, get_shared_client(None, 1)}) == 3
 
 
-def test_table_is_bounded(monkeypatch):
-    monkeypatch.setattr(shared_clients, "CLIENTS_MAX", 2)
+def test_table_is_bounded():
     first = get_shared_client(None, 1)
-    get_shared_client(None, 2), get_shared_client(None, 3)
+    for number in range(shared_clients.CLIENTS_MAX):
+        get_shared_client(None, 2 + number)
     assert get_shared_client(None, 1) is not first

@@ -66,6 +66,7 @@ async def test_unresponsive_member_is_suspected_and_notified_first() -> None:
 async def test_loop_continues_after_failed_round(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    asyncio.get_running_loop().set_exception_handler(None)  # Only log, as a real node does.
     harness, peer = await with_member()
     await asyncio.sleep(3 * PROBE_INTERVAL_S)
     encode, is_broken = datagrams.encode_datagram, True

@@ -1,5 +1,6 @@
 """Bulk puts bypass a full memory tier, and their tombstones are replayed in bulk."""
 
+import asyncio
 import random
 
 from edgecache.node.ordering.stamp_table import StampTable
@@ -22,6 +23,7 @@ async def test_bulk_put_evicts_nothing_but_replaces_values_in_memory():
 
 @in_virtual_time
 async def test_crashed_disk_writer_is_reported_and_bulk_puts_use_memory(monkeypatch):
+    asyncio.get_running_loop().set_exception_handler(None)  # Only log, as a real node does.
     _, store = await filled_store()
     monkeypatch.setattr(PutQueue, "start_batch", lambda *_: 1 / 0)
     store.put(OLD[0].with_stamp(1))

@@ -18,7 +18,7 @@ async def test_flush_waits_for_a_put_that_is_superseded_during_zeroing(monkeypat
     is_zeroing = asyncio.Event()
 
     async def write_slowly(self, work, *args):
-        if work.__name__ == "zero":
+        if getattr(work, "__name__", "") == "zero":
             is_zeroing.set()
         await asyncio.sleep(0.01)
         return work(*args)
@@ -69,7 +69,7 @@ async def test_writers_that_keep_the_queue_full_starve_neither_flushes_nor_erasu
 
     async def write_slowly(self, work, *args):
         nonlocal batches
-        batches += work.__name__ == "write"
+        batches += getattr(work, "__name__", "") == "write"
         await asyncio.sleep(0.01)
         return work(*args)
 

@@ -69,6 +69,7 @@ async def test_store_shrinks_under_pressure_and_recovers() -> None:
 
 @in_virtual_time
 async def test_an_error_in_one_reading_does_not_stop_the_next(caplog: pytest.LogCaptureFixture) -> None:
+    asyncio.get_running_loop().set_exception_handler(None)  # Only log, as a real node does.
     device = Device()
     device.fill()
     capacities: list[int] = []
@@ -84,7 +85,7 @@ async def test_an_error_in_one_reading_does_not_stop_the_next(caplog: pytest.Log
     await asyncio.sleep(10)
     assert len(capacities) > 3
     assert device.others_bytes + device.memory.resident_bytes <= 0.9 * 16 * MIB
-    assert caplog.text.count("cannot adapt") == 1
+    assert caplog.text.count("Resizing the memory tier failed") == 1
     watching.cancel()
 
 
