@@ -11,11 +11,12 @@ from edgecache.client.integrations import shared_clients
 from edgecache.client.integrations.shared_clients import get_shared_client
 
 URL = "http://127.0.0.1:1"
+TABLE = shared_clients._clients  # Other fixtures replace this table with an unbounded one.
 
 
 @pytest.fixture(autouse=True)
 def no_clients(monkeypatch):
-    monkeypatch.setattr(shared_clients, "_clients", copy.copy(shared_clients._clients))
+    monkeypatch.setattr(shared_clients, "_clients", copy.copy(TABLE))
     shared_clients._clients.clear()
     monkeypatch.setenv("EDGECACHE_URL", URL)
 

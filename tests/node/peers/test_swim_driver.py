@@ -78,7 +78,7 @@ async def test_loop_continues_after_failed_round(
 
     isolate(monkeypatch, swim_driver, "datagrams").encode_datagram = fail
     await asyncio.sleep(10 * PROBE_INTERVAL_S)
-    assert len([record for record in caplog.records if "retrying in the next round" in record.message]) == 1
+    assert len([record for record in caplog.records if "Probing and gossip failed" in record.message]) == 1
     is_broken, probes_before = False, len(peer.probes)
     await asyncio.sleep(30 * PROBE_INTERVAL_S)  # The failures degrade local health, which temporarily slows probing.
     assert len(peer.probes) > probes_before + 9

@@ -228,8 +228,9 @@ def test_old_measurement_expires_and_makes_a_trial_only_if_the_link_was_the_bott
     assert (later.upload_s, later.is_trial) == (pytest.approx(MB / BYTES_PER_S_DEFAULT), is_trial)
 
 
-def test_fastest_upload_is_the_best_of_a_bounded_number_of_recent_ones(table, monkeypatch):
+def test_fastest_upload_is_the_best_of_a_bounded_number_of_recent_ones(request, monkeypatch):
     monkeypatch.setattr(offer_table, "OFFERS_MAX", 2)
+    table = request.getfixturevalue("table")
     for node, now in [("a", 1.0), ("b", 2.0), ("a", 3.0), ("c", 4.0)]:
         table.record_upload(now, start(table, node, nbytes=MB))
     fastest_s = [table.fastest_upload_s(MB, since) for since in (0.0, 3.0, 4.0)]
