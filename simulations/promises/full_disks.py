@@ -78,13 +78,10 @@ class FileRetentionCheck(RetentionCheck):
             room -= sum(node.id not in node.ring().holders(key) for key in kept)
         return room <= 0
 
-    def check_settled(self) -> None:
-        for key in self.files:
-            record = packed_record_key(key)
-            # A crash that takes every copy of a new label undoes the indexing, and leaves an ordinary entry.
-            if record in self.promised and not self.copies[record] and self._excuse_loss(record) is Limit.UNSYNCED:
-                self.promised.pop(key, None)
-        super().check_settled()
+    def has_lost_new_label(self, key: bytes) -> bool:
+        """Return whether a crash took every copy of the label, which undoes the indexing of `key`."""
+        record = packed_record_key(key)
+        return record in self.promised and not self.copies[record] and self._excuse_loss(record) is Limit.UNSYNCED
 
     def _may_be_last_copy(self, device: int, key: bytes) -> bool:
         """Return whether `device` has the only copy, or one so new that no key list can have shown it another."""
@@ -200,6 +197,9 @@ class FullDiskChecker:
 
     def _check(self) -> None:
         self._check_reports()
+        for key in filter(self._retention.has_lost_new_label, self._retention.files):
+            self._retention.promised.pop(key, None)
+            self._unreported.discard(key)
         self._retention.check_settled()
         raise_if_violated(self._findings, self._site, self._seed)
 
