@@ -1,1 +1,1 @@
-"""What several commands share: their client, inputs, outputs and messages."""
+"""The client, input, output and message helpers that several commands share."""
