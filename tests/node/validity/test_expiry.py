@@ -20,6 +20,18 @@ async def test_sweep_of_postdated_entries_finds_them_on_disk():
 
 
 @in_virtual_time
+async def test_entries_deleted_at_startup_are_counted_in_the_log(caplog):
+    caplog.set_level("INFO", "edgecache.node.validity")
+    device = await device_with_disk(max_age_s=AGE_S)
+    device.put(entry(0), entry(1, age_s=int(2 * AGE_S)), entry(2, age_s=WALL_S), is_in_memory=False)
+    await device.store.flush()
+    for _ in range(2):
+        await device.sweeper.check_disk()
+        assert await device.remaining() == [0]
+    assert caplog.messages == ["--max-age deleted 2 of the stored entries: too old, or stored without that flag"]
+
+
+@in_virtual_time
 async def test_clock_that_jumps_is_noticed_within_a_second_however_long_the_age_limit():
     device = Device(max_age_s=1e6)
     device.put(entry(0))
