@@ -38,7 +38,9 @@ class Tally:
         if self.watch.dropped:
             parts.append(f"{self.watch.dropped:,} dropped")
         stats = self.watch.stats
-        checks = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks" if stats.checks else ""
+        checks = ""
+        if stats.checks and self.counts["reused"]:  # Without reuse, a failed check has harmed no frame.
+            checks = f"; the promise held in {stats.checks - stats.broken} of {stats.checks} checks"
         return f"{self.prefix}{frames:,} {'frame' if frames == 1 else 'frames'}: {', '.join(parts)}{checks}"
 
 

@@ -35,7 +35,7 @@ async def test_listener_is_notified_of_joins_and_leaves(caplog: pytest.LogCaptur
     for _ in range(2):  # A leave arrives over each connection and by datagram.
         harness.roster.handle_leave(hello("a"), messages.Leave())
     assert harness.listener.events[5:] == ["a is down"]
-    assert caplog.text.count("is left") == 1
+    assert caplog.text.count("has left") == 1
     harness.roster.handle_leave(hello("nobody has heard of it"), messages.Leave())
     assert len(harness.listener.events) == 6
     await harness.roster.close()
