@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -65,8 +66,7 @@ def test_node_reports_an_encoder_that_fails_to_load(nodes: Nodes) -> None:
 def test_copied_data_directory_gets_a_new_node_id(nodes: Nodes, tmp_path: Path) -> None:
     first = nodes.start("--no-encoder", "--data-dir", str(tmp_path / "first"))
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = unused_port()
     copy = nodes.start("--no-encoder", "--data-dir", str(tmp_path / "copy"), "--listen", f"127.0.0.1:{port}")
     first.until_members(2)
     assert "from now on" in copy.log.read_text()
@@ -90,8 +90,7 @@ def test_node_name_is_printable_in_any_output_encoding(
 
 @pytest.mark.parametrize("redirected", [">&- 2>&- <&-", "> /dev/full", "| :"])
 def test_node_works_with_broken_stdout(redirected: str, tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = unused_port()
     flags = [
         "--listen",
         f"127.0.0.1:{port}",
@@ -120,6 +119,18 @@ def test_node_works_with_broken_stdout(redirected: str, tmp_path: Path) -> None:
     finally:
         os.killpg(process.pid, signal.SIGTERM)
         assert process.wait(30) == (0 if "|" not in redirected else -signal.SIGTERM)
+
+
+def unused_port() -> int:
+    """Return the first of two free ports below the ephemeral range, from which concurrent tests get theirs."""
+    for port in range(17440, 18440, 2):
+        with (
+            suppress(OSError),
+            socket.create_server(("127.0.0.1", port)),
+            socket.create_server(("127.0.0.1", port + 1)),
+        ):
+            return port
+    pytest.fail("no port is free")
 
 
 def is_open(port: int) -> bool:
