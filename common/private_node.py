@@ -161,6 +161,8 @@ def _abbreviate(text: str) -> str:
 
 def _is_private(path: Path) -> bool:
     """Return whether `path` is a writable directory, not a link, that belongs to this user and admits no other."""
+    if sys.platform == "win32":
+        return False
     with suppress(OSError):
         status = path.lstat()
         is_own = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
