@@ -1,7 +1,7 @@
-"""Finds the entries that another cluster has replaced, after meeting one that has discarded its tombstones.
+"""Finds the entries that were replaced by writes whose tombstones are gone, but which do not count as missed.
 
-This node could not have received those writes, so it keeps its entries. However, the two clusters may have used the
-same keys. It asks each member for the stamps of its own keys, and restores a tombstone wherever one is higher.
+Those are the writes of another cluster, which may have used the same keys, and of a coordinator that crashed halfway.
+This node asks each member for the stamps of its own keys, and restores a tombstone wherever one is higher.
 """
 
 from __future__ import annotations
