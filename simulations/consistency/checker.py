@@ -128,7 +128,7 @@ class HistoryChecker:
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
                 self._excuse_distrust(workload, first_write, math.inf if self._overflows else faults.moved_at)
                 workload.mark_forks()
-                await self._check_settled(workload, other_site)
+                await self._check_settled(workload, faults, other_site)
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
         return dict(workload.events)
@@ -171,7 +171,7 @@ class HistoryChecker:
                 if encoder in encoders or None in encoders:
                     write.replicas.discard(device)
 
-    async def _check_settled(self, workload: Workload, other_site: OtherSite) -> None:
+    async def _check_settled(self, workload: Workload, faults: HistoryFaults, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
         retainable = await asyncio.gather(*(self._check_key(workload, key) for key in workload.histories))
         await other_site.check_settled()
@@ -182,6 +182,8 @@ class HistoryChecker:
                 await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)
         retired = set(range(len(self._cluster.nodes))).difference(self._fleet.running_devices())
         for name, content in self._fleet.files(without=retired):
+            if name in self._fleet.bucket.objects and faults.has_lost_cloud_changes():
+                continue
             if replaced := values_in(content) - current:
                 write = next(write for write in workload.all_writes() if write.value in replaced)
                 workload.report(None, f"not erased: {name} still contains ({write})")

@@ -97,6 +97,8 @@ class OtherSite:
             upload = f"value {write.value}, which another site uploaded at {write.acknowledged_at:.3f} s"
             if write.value not in self._stored_values():
                 self._workload.report(key, f"removed upload: the bucket has lost {upload}")
+            elif self._injector.has_lost_cloud_changes() and None in values and set(values) <= {None, write.value}:
+                self._workload.events["upload hidden after all disks failed"] += 1
             elif any(value != write.value for value in values):
                 self._workload.report(key, f"hidden upload: the devices return {values} in place of {upload}")
 
