@@ -1,6 +1,6 @@
-"""Finds the entries that were replaced by writes whose tombstones are gone, but which do not count as missed.
+"""Finds stale entries by comparing stamps with peers, after tombstones have been discarded.
 
-Those are the writes of another cluster, which may have used the same keys, and of a coordinator that crashed halfway.
+Another cluster may have written the same keys, or a coordinator may have crashed halfway through a batch.
 This node asks each member for the stamps of its own keys, and restores a tombstone wherever one is higher.
 """
 
