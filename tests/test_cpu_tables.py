@@ -28,6 +28,11 @@ def test_run_replaces_its_whole_column_and_nothing_else(page):
     assert (first, last) == ("Before", "| After |")
 
 
+def test_rows_that_a_run_lacks_stay_in_place(page):
+    write_column(page, WRITER, "Times", "A", {"Ours": "2 ms", "New": "3 ms", "Old": "4 ms"})
+    assert list(read_columns(page, WRITER)["A"]) == ["Ours", "New", "Theirs", "Old"]
+
+
 def test_machines_of_one_name_differ_by_instruction_set_and_cores():
     assert name_machine("AMD EPYC", "avx2-amd", 2) == name_machine("AMD EPYC", "avx2", 2) == "AMD EPYC, 2 × AVX2"
     assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC, 4 × AVX512-VNNI"

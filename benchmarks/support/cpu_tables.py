@@ -62,10 +62,21 @@ def read_columns(path: Path, writer: str) -> dict[str, Column]:
 
 def write_column(path: Path, writer: str, title: str, machine: str, column: Column) -> None:
     """Add or replace the column of `machine`. Other machines keep all their figures, even in rows that it lacks."""
-    columns = read_columns(path, writer) | {machine: column}
+    published = read_columns(path, writer)
+    columns = published | {machine: column}
     rows = []
-    for label in dict.fromkeys(label for one in (column, *columns.values()) for label in one):
+    for label in merge_labels(list(next(iter(published.values()), ())), list(column)):
         cells = [one.get(label, UNMEASURED) for one in columns.values()]
         if set(cells) != {UNMEASURED}:
             rows.append([label, *cells])
     report.write(path, [report.Table(title, ["", *columns], rows).markdown()], writer)
+
+
+def merge_labels(published: Sequence[str], measured: Sequence[str]) -> list[str]:
+    """Keep the published order of rows, and insert each new label after the one that precedes it in `measured`."""
+    labels, position = list(published), 0
+    for label in measured:
+        if label not in labels:
+            labels.insert(position, label)
+        position = labels.index(label) + 1
+    return labels
