@@ -48,9 +48,11 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("builder")
     venv.create(directory, symlinks=True)
     (packages,) = directory.glob("lib/*/site-packages")
-    for distribution in map(metadata.distribution, ("pip", "setuptools")):
-        for name in {file.parts[0] for file in distribution.files} - {".."}:
-            (packages / name).symlink_to(distribution.locate_file(name))
+    # conda's setuptools lists the files of its source tree instead of the installed ones, so these go by name.
+    installed = Path(metadata.distribution("setuptools").locate_file(""))
+    for pattern in ("pip", "pip-*", "setuptools", "setuptools-*", "_distutils_hack", "distutils-precedence.pth"):
+        for path in installed.glob(pattern):
+            (packages / path.name).symlink_to(path)
     return directory / "bin/python"
 
 

@@ -6,6 +6,7 @@ import pickle
 import edgecache
 import pytest
 import torch
+import transformers
 from edgecache.client.integrations.model_cache import ModelCache
 from edgecache.client.integrations.torch_modules.methods import cache_module
 
@@ -13,6 +14,10 @@ from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import SyntheticImage, list_kinds, model_inputs, tiny
 from tests.client.integrations.torch_modules.helpers import inference  # noqa: F401
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
+
+needs_image_outputs = pytest.mark.skipif(
+    transformers.__version__.startswith("5.20."), reason="a model's output has no image_outputs in transformers 5.20"
+)
 
 
 def cache_automatically(plain, client):
@@ -28,6 +33,7 @@ def watch_tower(model):
 
 
 # test_cached.py runs the other kinds. The outputs of Qwen3-VL have an additional field.
+@needs_image_outputs
 @pytest.mark.parametrize(
     "kind", list_kinds("internvl", "llava", "paligemma", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "smolvlm")
 )
@@ -43,6 +49,7 @@ def test_miss_hit_and_partial_hit_have_every_field(kind):
         torch.testing.assert_close(actual, expected, rtol=0, atol=1e-4)
 
 
+@needs_image_outputs
 def test_generate_shares_the_small_entries_of_cached():
     plain = tiny("llava", dtype=torch.float32)
     client = FakeClient()
@@ -56,6 +63,7 @@ def test_generate_shares_the_small_entries_of_cached():
     assert (calls, len(client.stored)) == ([], 1)
 
 
+@needs_image_outputs
 def test_programs_own_call_within_generate_has_every_field():
     def guide(_tokens, scores):
         fields.append(list(model(**inputs).image_outputs))

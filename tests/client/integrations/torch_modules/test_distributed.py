@@ -152,7 +152,8 @@ def test_real_processes_agree_with_an_uncached_run_when_one_hits_and_the_other_m
         output = subprocess.check_output([forks.TORCH.python, "-c", PROGRAM, url, tmp_path / "store"], timeout=100)
     finally:
         nodes.kill_all()
-    assert json.loads(output) == {
+    report = output.splitlines()[-1]  # In torch 2.10, Gloo prints its connections first.
+    assert json.loads(report) == {
         "DistributedDataParallel": [1, []],
         "shard": [0, [IS_SHARDED]],
         "split": [0, [IS_SHARDED]],
