@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from edgecache.node.eviction.lru import LRU
 from edgecache.node.tiers.memory.arena import Arena
 from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.sweeps import Sweep
 from edgecache.node.tiers.tiered_store import TieredStore
 from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -100,6 +102,32 @@ async def test_warm_start_does_not_overwrite_concurrent_puts() -> None:
     entry = tiers.get(payload(5).key.packed)
     assert entry is not None
     assert entry.checksum == payload(5, seed=1).checksum
+    await tiers.close()
+
+
+@pytest.mark.parametrize("steps", range(6))
+@in_virtual_time
+async def test_entry_that_is_swept_during_its_read_stays_deleted(steps, monkeypatch):
+    directory = MemoryDirectory()
+    await populate(directory)
+    tiers = await tiers_of(directory.after_process_crash(), 20)
+    read, has_read = tiers.disk.tier.get, asyncio.Event()
+
+    async def get(key):
+        data = await read(key)
+        has_read.set()
+        return data
+
+    monkeypatch.setattr(tiers.disk.tier, "get_nowait", lambda _: None)  # The page cache is cold.
+    monkeypatch.setattr(tiers.disk.tier, "get", get)
+    warming = asyncio.ensure_future(warm_memory(tiers))
+    await has_read.wait()
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    tiers.sweeps.start(Sweep())
+    await warming
+    await tiers.sweeps.wait()
+    assert len(tiers.memory) == 0
     await tiers.close()
 
 
