@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from ..compat import aio
 from . import system
 from .tasks import start_call
 
@@ -112,7 +113,7 @@ class SmallFileWriter:
         """Atomically replace `path` and return whether that succeeded. Cancellation waits for the write to end."""
         task = start_call(asyncio.to_thread(replace_small_file, path, content))
         try:
-            await asyncio.shield(task)
+            await aio.shield(task)
         except OSError as error:
             if not self._is_failing:
                 _log.warning("%s are not persisted: %s cannot be written (%s)", self._description, path, error)

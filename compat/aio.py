@@ -1,4 +1,4 @@
-"""Timeouts and `Runner` from Python 3.11's asyncio, for Python 3.10.
+"""Timeouts, `shield` and `Runner` that behave like those of Python 3.11's asyncio on every version.
 
 On Python 3.10, `asyncio.TimeoutError` is unrelated to the built-in `TimeoutError` and is not an `OSError`. Everything
 here raises the built-in exception on every version.
@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-__all__ = ["TIMEOUT_ERRORS", "Runner", "Timeout", "timeout", "timeout_at", "wait_for"]
+__all__ = ["TIMEOUT_ERRORS", "Runner", "Timeout", "shield", "timeout", "timeout_at", "wait_for"]
 
 TIMEOUT_ERRORS = (TimeoutError, asyncio.TimeoutError)
 """The exceptions to catch when a library such as aiohttp enforces the timeout."""
@@ -93,3 +93,34 @@ else:
             return await asyncio.wait_for(awaitable, timeout)
         except asyncio.TimeoutError as error:
             raise TimeoutError from error
+
+
+if sys.version_info < (3, 13):
+    from asyncio import shield
+else:
+
+    def shield(awaitable: Awaitable[_T]) -> asyncio.Future[_T]:
+        """Protect `awaitable` from the caller's cancellation.
+
+        Once a caller has left, newer versions of `asyncio.shield` log any exception, even if another caller handles it.
+        """
+        inner = asyncio.ensure_future(awaitable)
+        if inner.done():
+            return inner
+        outer: asyncio.Future[_T] = inner.get_loop().create_future()
+
+        def forward(_: object) -> None:
+            if inner.cancelled():
+                outer.cancel()
+                return
+            error = inner.exception()
+            if outer.cancelled():
+                return
+            if error is None:
+                outer.set_result(inner.result())
+            else:
+                outer.set_exception(error)
+
+        inner.add_done_callback(forward)
+        outer.add_done_callback(lambda _: inner.remove_done_callback(forward))
+        return outer

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...common.tasks import start_call
 from ...common.transfer_progress import TransferProgress, follow_progress
+from ...compat import aio
 from ...protocol.errors import EncoderOverloaded
 from .tickets import Callers
 
@@ -68,7 +69,7 @@ class Flights:
         flight.callers.join(ticket.needed_by)
         try:
             with follow_progress(flight.progress.last_at):
-                return await asyncio.shield(flight.task)
+                return await aio.shield(flight.task)
         except asyncio.CancelledError:
             flight.callers.leave(ticket.needed_by)
             if request is flight.request and request.image is not None and ticket.memory is not None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from ...common.tasks import start_call
+from ...compat import aio
 
 if TYPE_CHECKING:
     from ...protocol.messages import Activity
@@ -36,7 +37,7 @@ class ActivityCollector:
         if self._responses is None or self._responses.cancelled() or now - self._fetched_at >= CACHE_TTL_S:
             self._fetched_at = now
             self._responses = start_call(self._fetch(nodes[:PEERS_MAX]))
-        return await asyncio.shield(self._responses)
+        return await aio.shield(self._responses)
 
     async def _fetch(self, nodes: Sequence[NodeId]) -> dict[NodeId, Activity]:
         """Query `nodes` concurrently and return the responses that arrive in time."""

@@ -60,3 +60,21 @@ async def test_cancellation_that_coincides_with_a_timeout_is_not_lost(steps):
     assert task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
+
+
+@pytest.mark.parametrize("steps", [0, 1, 3])
+@pytest.mark.parametrize("outcome", [7, ValueError(), asyncio.CancelledError()], ids=repr)
+async def test_shield_serves_the_remaining_caller_and_logs_nothing(caplog, outcome, steps):
+    shared = asyncio.get_running_loop().create_future()
+    leaving, remaining = aio.shield(shared), aio.shield(shared)
+    leaving.cancel()
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    if isinstance(outcome, asyncio.CancelledError):
+        shared.cancel()
+    elif isinstance(outcome, Exception):
+        shared.set_exception(outcome)
+    else:
+        shared.set_result(outcome)
+    (result,) = await asyncio.gather(remaining, return_exceptions=True)
+    assert (type(result), caplog.messages) == (type(outcome), [])

@@ -228,7 +228,7 @@ class NodeBackend:
         if self._dial_task is None:
             self._dial_task = start_call(self._dial())
             self._dial_task.add_done_callback(self._on_dial_done)
-        return await asyncio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
+        return await aio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
 
     async def _dial(self) -> PeerConnection:
         """Connect to the cloud node. Raises `ObjectStoreError` on failure."""

@@ -20,6 +20,7 @@ from ....common.objectstore.download import download
 from ....common.objectstore.pack_reader import list_packs
 from ....common.objectstore.pack_table import ROW, PackLocation
 from ....common.tasks import TaskSet, start_call
+from ....compat import aio
 from ....protocol.keys import DIGEST_BYTES, EncoderIdentity
 from ....protocol.payload import PAYLOAD_BYTES_MAX
 from .backend import WRITE_TIMEOUT_S, LibraryLoading
@@ -253,7 +254,7 @@ class PackCatalog:
         if (refresh := self.refresh_if_due(encoder)) is None:
             return
         if encoder not in self._tombstones:
-            await asyncio.shield(refresh)
+            await aio.shield(refresh)
         elif self.find(key) is None:
             await asyncio.wait([refresh])
 
