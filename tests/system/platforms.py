@@ -37,6 +37,9 @@ for module, prefixes in missing.items():
         for attribute in dir(__import__(module)):
             if attribute.startswith(tuple(prefixes.split())):
                 delattr(sys.modules[module], attribute)
+if name == "win32" and hasattr(shutil, "_rmtree_impl"):  # The variant for Unix needs O_NONBLOCK.
+    shutil._rmtree_impl = shutil._rmtree_unsafe
+shutil._use_fd_functions &= name != "win32"
 
 class Sys(types.ModuleType):
     @property

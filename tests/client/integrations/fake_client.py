@@ -27,7 +27,7 @@ class FakeClient:
 
     def _connect(self):
         self._real = SyncClient("http://127.0.0.1:1")
-        self._real._runner.core.http.request = partial(FakeClient._respond, weakref.proxy(self))
+        self._real._runner.core.http.request = partial(_request, weakref.proxy(self))
 
     def __getattr__(self, name):
         if name.startswith("__"):
@@ -67,6 +67,13 @@ class FakeClient:
         self.gets += len(keys)
         hits = BatchResult({key[0]: self.stored[key] for key in keys if key in self.stored})
         return hits if method == "POST" else hits.get(keys[0][0])
+
+
+async def _request(proxy, *arguments, **options):
+    try:
+        return await FakeClient._respond(proxy, *arguments, **options)
+    except ReferenceError:  # A background probe can outlive its client.
+        raise NoNodeAnswers("it is gone") from None
 
 
 def settled():
