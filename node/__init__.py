@@ -19,5 +19,5 @@
 | `eviction`   | Chooses what a full tier drops.                                                           |
 
 A package imports only from those below it. `node.py` wires them together from `Settings` and a `Machine`, which
-`daemon` or the simulator supplies.
+`daemon` or the simulator supplies. `housekeeper.py` runs their periodic maintenance.
 """

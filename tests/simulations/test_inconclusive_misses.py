@@ -8,9 +8,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from edgecache.node.discovery.isolation_detector import CONTACT_TIMEOUT_S
+from edgecache.node.housekeeper import HOUSEKEEPING_S
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.node import HOUSEKEEPING_S, Node
+from edgecache.node.node import Node
 from edgecache.node.peers.inconclusive import WAIT_DEFAULT_S, InconclusiveBatch, InconclusiveMiss
 from edgecache.node.validity.persistent_state import CATCH_UP_TIMEOUT_S
 from edgecache.protocol import payload as payloads
@@ -221,7 +222,7 @@ async def test_only_the_disconnected_node_of_a_pair_is_offline() -> None:
         cluster.network.cut("n0", "n1")
         await asyncio.sleep(DEAD_AFTER_S)
         assert await isolated.lookup.get(features(b"unknown").key) is None
-        isolated._machine = replace(isolated._machine, has_route=lambda address: False)
+        isolated._housekeeper._machine = replace(isolated._machine, has_route=lambda address: False)
         await asyncio.sleep(HOUSEKEEPING_S)
         with pytest.raises(InconclusiveMiss, match="n0 has no network"):
             await isolated.lookup.get(features(b"unknown").key)
