@@ -79,9 +79,11 @@ class FileRetentionCheck(RetentionCheck):
         return room <= 0
 
     def has_lost_new_label(self, key: bytes) -> bool:
-        """Return whether a crash took every copy of the label, which undoes the indexing of `key`."""
+        """Return whether the label is gone because a crash took a copy, which undoes the indexing of `key`."""
         record = packed_record_key(key)
-        return record in self.promised and not self.copies[record] and self._excuse_loss(record) is Limit.UNSYNCED
+        if record not in self.promised or self.copies[record] or self._excuse_loss(record) is None:
+            return False
+        return any(drop.excuse is Limit.UNSYNCED for drop in self.drops[record])
 
     def _may_be_last_copy(self, device: int, key: bytes) -> bool:
         """Return whether `device` has the only copy, or one so new that no key list can have shown it another."""

@@ -14,7 +14,7 @@ from ...node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ...node.tiers.disk.records import HEADER_BYTES
 from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN, slot_bytes_for
 from ...node.tiers.memory.memory_store import MemoryStore
-from ...protocol.keys import EncoderIdentity, FeatureKey
+from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Payload
 from ..consistency.fleet import Fleet, checked_network
 from ..consistency.injector import Fault, FaultInjector, FaultKind
@@ -47,6 +47,8 @@ class StallingEncoder(SimulatedEncoder):
         super().__init__(Description(MODEL, FRAME_SHAPE), encode_s, lanes=1)
         self.busy_since: float | None = None
         """When the current image started."""
+        self.computed: set[bytes] = set()
+        """The keys of its results, including those for other devices."""
         self._lane = asyncio.Lock()
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:
@@ -57,6 +59,7 @@ class StallingEncoder(SimulatedEncoder):
                 await self.is_running.wait()
             finally:
                 self.busy_since = None
+        self.computed.add(digest_of(image) + MODEL.digest)
         return _FEATURES
 
 
