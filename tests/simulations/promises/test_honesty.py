@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from contextlib import AsyncExitStack
 
 import pytest
 from edgecache.simulations.consistency.injector import FaultKind
@@ -33,3 +34,28 @@ async def test_stale_key_list_excuses_a_member_that_left_only_if_the_other_had_i
                 await ListingCheck(site, findings, retention).check(reader)
     assert (Promise.HONESTY in findings.violations) != was_replicated
     assert findings.events[f"known limit ({Limit.STALE_KEY_LIST})"] == 1 + was_replicated
+
+
+@pytest.mark.parametrize("case", ["unnoticed return", "older entry", "noticed return", "long ago"])
+@in_virtual_time
+async def test_only_an_unnoticed_return_excuses_the_new_entry_of_a_restarted_member(case, monkeypatch):
+    findings = Findings()
+    site = Site(2, random.Random(5), findings.events)
+    retention = RetentionCheck(site, findings)
+    monkeypatch.setattr(retention, "may_hold", lambda device, key: True)
+    async with site.fleet.cluster, AsyncExitStack() as faults:
+        await asyncio.sleep(60)
+        reader, holder, *_ = site.members
+        stopped_at = site.now()
+        async with site.injector.stopped(holder, FaultKind.SHUTDOWN):
+            await asyncio.sleep(5)
+            if case != "noticed return":
+                await faults.enter_async_context(site.injector.injected("partition", [holder]))
+        await asyncio.sleep(30 if case == "long ago" else 5)
+        key, stored_at = numbered_key(1, MODEL).packed, stopped_at - 30 if case == "older entry" else site.now() - 1
+        retention.promised[key], retention.copies[key] = stored_at, {holder: stored_at}
+        listings = ListingCheck(site, findings, retention)
+        monkeypatch.setattr(listings, "_excuse", lambda *arguments: None)  # The partition has a limit of its own.
+        await listings.check(reader)
+    assert (Promise.HONESTY in findings.violations) == (case != "unnoticed return")
+    assert findings.events[f"known limit ({Limit.UNNOTICED_RETURN})"] == (case == "unnoticed return")
