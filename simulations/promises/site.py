@@ -48,7 +48,7 @@ class StallingEncoder(SimulatedEncoder):
         self.busy_since: float | None = None
         """When the current image started."""
         self.computed: set[bytes] = set()
-        """The keys of its results, including those for other devices."""
+        """The keys of all encoded images, including delegated ones."""
         self._lane = asyncio.Lock()
 
     async def encode(self, image: bytes) -> NDArray[np.float32]:

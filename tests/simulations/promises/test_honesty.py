@@ -54,8 +54,8 @@ async def test_only_an_unnoticed_return_excuses_the_new_entry_of_a_restarted_mem
         await asyncio.sleep(30 if case == "long ago" else 5)
         key, stored_at = numbered_key(1, MODEL).packed, stopped_at - 30 if case == "older entry" else site.now() - 1
         retention.promised[key], retention.copies[key] = stored_at, {holder: stored_at}
-        listings = ListingCheck(site, findings, retention)
-        monkeypatch.setattr(listings, "_excuse", lambda *arguments: None)  # The partition has a limit of its own.
-        await listings.check(reader)
+        # The partition stands in for a delayed announcement, so it must not count as an excuse.
+        site.injector.faults[:] = [fault for fault in site.injector.faults if fault.kind is not FaultKind.PARTITION]
+        await ListingCheck(site, findings, retention).check(reader)
     assert (Promise.HONESTY in findings.violations) == (case != "unnoticed return")
     assert findings.events[f"known limit ({Limit.UNNOTICED_RETURN})"] == (case == "unnoticed return")
