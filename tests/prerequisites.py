@@ -13,7 +13,7 @@ from typing import NoReturn
 import pytest
 
 VARIABLE = "TESTS_REQUIRE"
-NAMES = ("browser", "extensions", "history", "hub", "namespaces")
+NAMES = ("browser", "extensions", "history", "hub", "namespaces", "nginx")
 SKIP_PREFIX = "Missing prerequisite: "
 
 

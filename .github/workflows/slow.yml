@@ -19,7 +19,7 @@ jobs:
         include:
           - target: soak
             user: root
-            require: browser,extensions,history,hub,namespaces
+            require: browser,extensions,history,hub,namespaces,nginx
           - target: test-pythons
             user: root
             require: browser,extensions,history,hub,namespaces

@@ -132,7 +132,7 @@ class NodeStatus:
         if settings.is_confined:
             issues.append(describe_confinement())
         elif self.roster.membership.size == 1 and not settings.is_cloud:
-            is_hidden = settings.is_secured and is_loopback(settings.peer_listen[0])
+            is_hidden = settings.is_secured and is_loopback(settings.peer_listen[0]) and not settings.has_chosen_address
             issues.append(check_lone_node(self.now(), self.stats.other_keys, is_keyed_on_loopback=is_hidden))
         return [issue for issue in issues if issue is not None]
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from aiohttp import HttpVersion11, hdrs, web
+from aiohttp import web
 
 from ....common.transfer_progress import TransferProgress
-from ....protocol.http import RECEIPTS_OPTION, RECEIVED_HEADER
-from .transfers import has_option
+from ....protocol.http import RECEIVED_HEADER
+from .transfers import accepts_receipts
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
@@ -23,7 +23,7 @@ INTERVAL_S = 1.0
 @web.middleware
 async def relay_progress(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Send a receipt after each interval in which a transfer advanced, if the client has asked for receipts."""
-    if request.version < HttpVersion11 or not has_option(request, hdrs.CONNECTION, RECEIPTS_OPTION):
+    if not accepts_receipts(request):
         return await handler(request)
     loop = asyncio.get_running_loop()
     progress = TransferProgress()

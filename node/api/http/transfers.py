@@ -14,6 +14,7 @@ from ....compat import aio
 from ....protocol.http import PRIORITY_BULK, PRIORITY_HEADER, RECEIPTS_OPTION, RECEIVED_HEADER
 from ...lookup.query import FeatureQuery, deadline
 from .problems import Problem
+from .tokens import PROXY_HEADERS
 
 if TYPE_CHECKING:
     from ....protocol.frames import Buffer
@@ -26,11 +27,25 @@ DOUBLING_MAX_S = 3600
 RECEIPT_INTERVAL_S = 0.25
 # A client must read this much of a response per `BODY_TIMEOUT_S`.
 RESPONSE_SLICE_BYTES = 256 * 1024
+_FORWARDING_HEADERS = (*PROXY_HEADERS, hdrs.X_FORWARDED_HOST, hdrs.X_FORWARDED_PROTO)
 
 
 def has_option(request: web.Request, header: str, option: str) -> bool:
     """Return whether the comma-separated `header` lists `option`."""
     return option in map(str.strip, request.headers.get(header, "").lower().split(","))
+
+
+def accepts_receipts(request: web.Request) -> bool:
+    """Return whether the client has asked for receipts, and no proxy is in their way.
+
+    With the usual settings for WebSockets, nginx forwards `Connection`, and then takes a 102 for the final response.
+    Even if it adds no header, it drops the `TE` header that our client lists in `Connection`.
+    """
+    if not has_option(request, hdrs.CONNECTION, RECEIPTS_OPTION) or request.version < HttpVersion11:
+        return False
+    if any(name in request.headers for name in _FORWARDING_HEADERS):
+        return False
+    return hdrs.TE in request.headers or not has_option(request, hdrs.CONNECTION, "te")
 
 
 @asynccontextmanager
@@ -107,7 +122,7 @@ def _required_bytes_per_s(arrived_bytes: int) -> int:
 
 
 async def _send_receipt(request: web.Request, size: int) -> None:
-    if has_option(request, hdrs.CONNECTION, RECEIPTS_OPTION):
+    if accepts_receipts(request):
         await _send_interim(request, f"102 Processing\r\n{RECEIVED_HEADER}: {size}")
 
 

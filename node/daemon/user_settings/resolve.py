@@ -30,6 +30,7 @@ def resolve_settings(config: Config, name: str, peer_listen: Address, http_port:
         eviction=config.eviction,
         spares_disk=config.disk_admit == "second-use",
         is_secured=config.cluster_key is not None,
+        has_chosen_address=config.has_chosen_address,
         is_cloud=config.role == "cloud",
         prices=config.energy,
         delegate=config.delegate,

@@ -19,10 +19,20 @@ PREFIX, PHOTO = "/site%201/cache", b"\xff\xd8\xff a photograph"
 
 
 @pytest.fixture
-async def proxy_url(client):
+def refused():
+    return []
+
+
+@pytest.fixture
+async def proxy_url(client, refused):
     """The node's URL behind a proxy that strips `PREFIX`, and forwards other paths unchanged below /wrong."""
 
     async def forward(request):
+        if (request.content_length or 0) > 2**20:
+            refused.append(request.path)
+            return web.Response(status=413, text="Request Entity Too Large")
+        if request.path.startswith("/status/"):
+            return web.Response(status=int(request.path.split("/")[2]))
         path = request.raw_path
         path = path.removeprefix(PREFIX) if path.startswith(PREFIX) else f"/wrong{path}"
         target = URL(f"http://127.0.0.1:{client.port}{path}", encoded=True)
@@ -79,3 +89,28 @@ async def test_dashboard_works_with_and_without_a_final_slash(proxy_url, tmp_pat
                 await page.wait_for("Healthy")
                 await page.drop(photo)
                 await page.wait_for(outcome)
+
+
+async def test_size_limit_of_the_proxy_fails_only_the_large_image(proxy_url, client, refused):
+    async with Client(proxy_url) as cache:
+        await cache.encode(PHOTO)
+        cache._core.http.nodes.add_fallbacks([f"http://127.0.0.1:{client.port}"])
+        large, small = await cache.encode_many([PHOTO + bytes(3_000_000), PHOTO + b"2"])
+    assert (large.status, small.source, len(refused)) == (413, "encoder", 1)
+    assert large.detail.startswith("3.0 MB is too large for the limit of a proxy")
+
+
+async def test_image_that_another_nodes_proxy_refuses_goes_to_the_callers_url(proxy_url, client, refused, monkeypatch):
+    monkeypatch.setattr("edgecache.client.encoding.EAGER_UPLOAD_BYTES_MAX", 2**30)
+    async with Client(f"http://127.0.0.1:{client.port}") as cache:
+        cache._core.http.nodes.add_discovered([proxy_url])
+        assert ((await cache.encode(PHOTO + bytes(3_000_000))).source, len(refused)) == ("encoder", 1)
+
+
+@pytest.mark.parametrize("status", [502, 503, 504])
+async def test_proxy_without_its_node_is_named_and_fails_over(proxy_url, status):
+    async with Client(proxy_url.replace(PREFIX, f"/status/{status}")) as cache:
+        with pytest.raises(NoNodeAnswers, match=f"the proxy gets no response .*{status}"):
+            await cache.encode(PHOTO)
+        cache._core.http.nodes.add_fallbacks([proxy_url])
+        assert (await cache.encode(PHOTO)).source == "encoder"

@@ -119,8 +119,18 @@ async def test_late_body_takes_effect_only_when_confirmed_with_a_valid_fence(cli
     assert await put(ticket, "confirm", STAMP_MAX) == (412, b"")
 
 
-@pytest.mark.parametrize(("options", "status"), [(b"keep-alive", b"200"), (b"keep-alive, edgecache-receipts", b"102")])
-async def test_only_a_client_that_asks_gets_receipts(client, options, status):
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [
+        (b"keep-alive", b"200"),
+        (b"keep-alive, edgecache-receipts", b"102"),
+        (b"te, edgecache-receipts\r\nTE: trailers", b"102"),
+        (b"te, edgecache-receipts", b"200"),
+        (b"edgecache-receipts\r\nX-Forwarded-For: 192.0.2.1", b"200"),
+        (b"edgecache-receipts\r\nX-Forwarded-Proto: http", b"200"),
+    ],
+)
+async def test_only_a_direct_client_that_asks_gets_receipts(client, options, status):
     head = b"POST /v1/features HTTP/1.1\r\nHost: localhost\r\nEdgeCache-Priority: bulk\r\n"
     request = head + b"Connection: %b\r\nContent-Length: %d\r\n\r\n%b" % (options, len(PHOTO), PHOTO)
     assert (await raw(client, request)).startswith(b"HTTP/1.1 " + status)
