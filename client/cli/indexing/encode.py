@@ -140,6 +140,8 @@ async def _put_images(cache: CommandClient, arguments: argparse.Namespace) -> in
             return status
         if reporter.done > 1 and (warning := await fit.describe_evictions(cache)):
             warn(warning)
+            if labeler is not None:
+                status = max(status, NOT_FOUND)
         if pruner is not None:
             status = max(status, await pruner.prune(cache, prints_lines=not arguments.json))
         return status

@@ -143,6 +143,15 @@ async def test_put_warns_about_evicted_images(run, cluster, serve, tmp_path, mon
     assert (status, amount in errors, "?output=pooled" in errors) == (0, True, True)
 
 
+async def test_index_that_does_not_fit_fails_but_is_still_pruned(run, cluster, serve, tmp_path):
+    small = await cluster.start("small", memory_bytes=16 << 10)
+    url = (await serve(small)).make_url("")
+    for number in range(60):
+        write(tmp_path / f"{number}.jpg", str(number))
+    status, output, errors = await run("put", "--label", "--prune", tmp_path, "--url", url)
+    assert (status, "were evicted" in errors, "prune" in (output + errors).lower()) == (1, True, True)
+
+
 async def test_prune_covers_the_labels_of_every_encoder(run, names, node, connect):
     cache = await connect(node, encoder="other", version="1")
     digest = "ab" * 32
