@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import TEXT_CHARS_MAX
 from ..errors import NoNodeAnswers, Overloaded, Refused
+from ..patience import preferring_refusals
 from .capture.camera import BACKOFF_MAX_S
 from .capture.decoding import read_frames
 from .capture.raw_frames import RawFrame
@@ -192,7 +193,8 @@ class Watch:
         while True:
             try:
                 encode = partial(self._stream.encode_lazily, raw.thumbnail, raw.encoder_input)
-                features = await self._run_encode(partial(encode, time=raw.captured_at, name=self._locate(raw)))
+                with preferring_refusals():
+                    features = await self._run_encode(partial(encode, time=raw.captured_at, name=self._locate(raw)))
                 self._has_started = True
                 return Frame(raw.time, features, raw)
             except Overloaded as error:

@@ -84,11 +84,15 @@ class FeatureQuery:
 async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
     """Enforce the query's timeout on the enclosed block, and yield a function that restarts it.
 
-    Transfers with members and the cloud restart a default timeout. Raises `RequestTimeout` when it expires.
+    Transfers with members and the cloud restart a default timeout, which also lasts for as long as the caller has said
+    that it waits. Raises `RequestTimeout` when it expires.
     """
     loop = asyncio.get_running_loop()
     progress = TransferProgress()
     restarted_at = loop.time()
+    timeout_s = query.timeout_s
+    if not query.has_timeout and query.needed_by < math.inf:
+        timeout_s = max(timeout_s, query.needed_by - restarted_at)
     timer: asyncio.Handle
 
     def restart() -> None:
@@ -99,11 +103,11 @@ async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
         nonlocal timer
         latest = restarted_at if query.has_timeout else max(restarted_at, progress.last_at())
         if latest > since:
-            timer = loop.call_at(latest + query.timeout_s, check, latest)
+            timer = loop.call_at(latest + timeout_s, check, latest)
         else:
             timeout.reschedule(loop.time())
 
-    timer = loop.call_later(query.timeout_s, check, restarted_at)
+    timer = loop.call_later(timeout_s, check, restarted_at)
     try:
         async with aio.timeout(None) as timeout:
             with follow_progress(progress.last_at), progress.collect():
@@ -111,6 +115,6 @@ async def deadline(query: FeatureQuery) -> AsyncIterator[Callable[[], None]]:
     except TimeoutError:
         if not timeout.expired():
             raise
-        raise RequestTimeout(f"the request timed out after {query.timeout_s * 1000:.0f} ms") from None
+        raise RequestTimeout(f"the request timed out after {timeout_s * 1000:.0f} ms") from None
     finally:
         timer.cancel()

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from edgecache.compat import aio
+from edgecache.node.lookup.query import FeatureQuery, deadline
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol.errors import ClusterOverloaded, EncoderOverloaded, EncoderUnavailable
@@ -239,3 +240,15 @@ async def test_cameras_with_short_timeouts_take_turns_with_patient_ones(patience
         until = now() + 60 * ENCODE_S
         counts = await asyncio.gather(*map(count_results, range(6), [patience_s] * 4 + [1.5] * 2))
         assert min(counts) >= 7
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+@pytest.mark.parametrize("fleet", ["alone", "server"])
+@in_virtual_time
+async def test_patience_extends_the_deadlines_of_the_node_and_of_its_worker(fleet, is_bulk):
+    async with start(*FLEETS[fleet][0]) as cluster:
+        loop = asyncio.get_running_loop()
+        cluster.encoders[-1].is_running.clear()
+        loop.call_later(300, cluster.encoders[-1].is_running.set)
+        async with deadline(FeatureQuery(needed_by=loop.time() + 600)):
+            assert (await send(cluster, 0, b"slow", 600, is_bulk=is_bulk)).source is Source.ENCODER

@@ -11,7 +11,7 @@ from edgecache.node.lookup.tickets import INTERACTIVE, Abandoned, Callers, Ticke
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.protocol.errors import EncoderBusy, EncoderOverloaded
 from edgecache.protocol.texts import wrap_text
-from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
+from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 
@@ -356,3 +356,47 @@ async def test_full_queue_drops_abandoned_images_before_it_refuses_others(monkey
     images = *device.send("W"), asyncio.ensure_future(set_aside(device, b"A")), *device.send("XYZ")
     outcomes = await asyncio.gather(*images, return_exceptions=True)
     assert (device.order, type(outcomes[1]), type(outcomes[4])) == ("WXY", EncoderOverloaded, EncoderBusy)
+
+
+@pytest.mark.parametrize(("warm", "slow"), [(0, 2), (0, 4), (3, 3), (50, 8)])
+@in_virtual_time
+async def test_few_slow_images_do_not_refuse_a_burst_that_finishes_in_time(warm, slow):
+    device = Device(times_s=iter([0.1] * warm + [2.0] * slow + [0.1] * 64))
+    await asyncio.gather(*device.send("w" * warm))
+    ticket, slots = Ticket(callers=waiting_for(30)), asyncio.Semaphore(32)
+
+    async def send():
+        async with slots:
+            await device.queue.encode(b"X", ticket)
+
+    await asyncio.gather(*(send() for _ in range(64)))
+    assert device.order.count("X") == 64
+
+
+@pytest.mark.parametrize(("warm", "refused_within_s"), [(0, 29.5), (7, 0)])
+@in_virtual_time
+async def test_image_behind_a_line_that_is_really_too_long_is_refused_before_it_times_out(warm, refused_within_s):
+    device = Device()
+    await asyncio.gather(*device.send("w" * warm))
+    others = device.send("X" * 40)
+    (late,) = device.send("Y", callers=waiting_for(30))
+    await asyncio.sleep(refused_within_s + 0.01)
+    assert isinstance(late.exception(), EncoderOverloaded)
+    await asyncio.gather(*others)
+
+
+@in_virtual_time
+async def test_loading_counts_in_no_estimate():
+    encoder = ModeledEncoder(1.0)
+    encoder.lanes = 4
+    queue = EncoderQueue(encoder, CostModel(), asyncio.get_running_loop().time, Mock(), encoder.is_running.is_set)
+    for _ in range(2):
+        await queue.encode(b"W", INTERACTIVE)
+    before = queue.make_offer("a", 1), queue.costs.encode_s(3)
+    encoder.is_running.clear()
+    images = asyncio.gather(*(queue.encode(b"X", INTERACTIVE) for _ in range(4)))
+    await asyncio.sleep(8)
+    assert queue.make_offer("a", 1).round_s == 1
+    encoder.is_running.set()
+    await images
+    assert (queue.make_offer("a", 1), queue.costs.encode_s(3)) == before

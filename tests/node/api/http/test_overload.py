@@ -7,6 +7,7 @@ import pytest
 from edgecache import NoNodeAnswers, Overloaded, Refused
 from edgecache.protocol.http import DELEGATE_HEADER, PATIENCE_HEADER
 
+from tests.client.video.films import CORRIDOR, film
 from tests.cluster import wait_until
 
 MIB = 1024 * 1024
@@ -53,7 +54,7 @@ async def test_invalid_patience_is_rejected(client, value):
 
 
 async def test_client_raises_an_error_that_is_also_a_timeout(node, connect):
-    cache = await connect(node)
+    cache = await connect(node, timeout_s=30)
     running = await occupy(node, cache.encode)
     with pytest.raises(NoNodeAnswers, match="overloaded") as raised:
         await cache.encode(image(b"late"))
@@ -61,6 +62,20 @@ async def test_client_raises_an_error_that_is_also_a_timeout(node, connect):
     assert (type(error), isinstance(error, Refused), error.code) == (Overloaded, True, "encoder_overloaded")
     node.encoder.gate.set()
     await running
+
+
+async def test_default_timeout_waits_in_a_queue_from_which_watch_is_refused(node, connect, tmp_path, caplog):
+    cache = await connect(node)
+    running = await occupy(node, cache.encode)
+    waiting = asyncio.ensure_future(cache.encode(image(b"patient")))
+    await wait_until(lambda: queue_of(node).depth == 2)
+    frames = cache.watch(film(tmp_path / "door.mp4", [CORRIDOR] * 3))
+    frame = asyncio.ensure_future(anext(frames))
+    await wait_until(lambda: "frames will be late or skipped" in caplog.text)
+    frame.cancel()
+    frames.close()
+    node.encoder.gate.set()
+    assert [each.source for each in await asyncio.gather(running, waiting)] == ["encoder"] * 2
 
 
 @pytest.mark.parametrize("route", ["features", "embeddings"])
