@@ -2,29 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import shlex
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ...protocol.monitoring import Issue
+from ...protocol.monitoring import TEXT_CHARS_MAX, Issue
+from ..peers.inconclusive import list_names
 from .health import make_issue
 
 _ERROR_COUNTERS = {"reads": "read_error", "uploads": "upload_error", "deletes": "delete_error"}
 
 
-def check_cloud(counters: Mapping[str, Any]) -> Issue | None:
-    """Return the issue that the cloud tier's `counters` show, if any."""
+def check_cloud(
+    counters: Mapping[str, Any], postponed: int = 0, list_missing_members: Callable[[], Sequence[str]] = tuple
+) -> Issue | None:
+    """Return the issue that the cloud tier's `counters` show, or that of the `postponed` puts, if any."""
     errors = {operation: counters[name] for operation, name in _ERROR_COUNTERS.items() if counters.get(name)}
     if errors:
         return _describe_failures(errors)
     if counters.get("uploads_held"):
-        cause = f"{counters['uploads_waiting']} features wait for a member, through which they may have been deleted"
-        remedy = "Start another member. If all are gone for good, forget each with: edgecache retire NAME"
-        return make_issue("cloud", "Uploads are on hold", cause, remedy)
+        return _describe_hold(postponed + counters["uploads_waiting"], list_missing_members())
+    if postponed:
+        return _describe_hold(postponed, list_missing_members())
     if counters.get("is_missing_uploads"):
         cause = f"{counters['uploads_missed']} features were evicted or dropped before their upload"
         remedy = "Use a faster uplink or a larger --disk. Until they are encoded again, other sites miss these images."
         return make_issue("cloud", "Uploads fell behind", cause, remedy)
     return _check_libraries(counters)
+
+
+def _describe_hold(count: int, members: Sequence[str]) -> Issue:
+    subject = "1 upload waits" if count == 1 else f"{count:,} uploads wait"
+    cause = f"{subject} for {list_names(members) or 'a member'}, which may know of a later put or delete"
+    name = shlex.quote(members[0]) if members else "NAME"
+    devices = "those devices on. If one" if len(members) > 1 else "that device on. If it"
+    remedy = f"Switch {devices} is gone for good, forget it with: edgecache retire {name}"
+    return make_issue("cloud", "Uploads are on hold", cause, remedy[:TEXT_CHARS_MAX])
 
 
 def _check_libraries(counters: Mapping[str, Any]) -> Issue | None:
