@@ -12,7 +12,10 @@ from .graph import Array
 
 
 class OpenVinoGraph:
-    """An ONNX model compiled by OpenVINO for the CPU."""
+    """An ONNX model compiled by OpenVINO for the CPU.
+
+    Canceling a run is safe only with static shapes, which our exports have. With dynamic ones, it breaks later runs.
+    """
 
     def __init__(self, model: bytes, threads: int, *, is_bfloat16: bool, is_float16: bool = False) -> None:
         """Compile a serialized ONNX model. Raises `InvalidValue` if it is invalid or uses external weight files."""
