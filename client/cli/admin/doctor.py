@@ -166,6 +166,8 @@ async def _get_json(
             return f"{NEEDS_TOKEN} (HTTP status 401)"
         if response.status == 403:
             return f"HTTP status 403: {_sanitize(response.to_error().detail)}"
+        if response.status in (502, 503, 504) and not response.has_problem_details:
+            return f"the proxy gets no response from its node (HTTP status {response.status})"
         if response.status != 200:
             return f"HTTP status {response.status}"
         return msgspec.json.decode(response.body, type=schema)

@@ -71,6 +71,15 @@ def get_verdict(function: Any, instance: object) -> Verdict:
     return _verdicts.setdefault(cls, {}).setdefault(getattr(method, "__qualname__", ""), Verdict())
 
 
+def hash_arrays(instance: object) -> str:
+    """Return a digest of the arrays in `instance` that is the same in this user's other processes."""
+    try:
+        checksums = _Snapshot(instance).checksums.values()
+    except Exception:  # The check fails too, so no result is stored with this value.
+        return "unreadable"
+    return xxhash.xxh3_64_hexdigest(" ".join(sorted(map(repr, checksums))).encode())
+
+
 class SideEffectCheck:
     """Compares the arrays in an instance before and after one call. Create it just before the call."""
 

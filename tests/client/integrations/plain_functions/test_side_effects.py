@@ -140,3 +140,18 @@ def test_instance_that_is_too_large_to_check_bypasses(monkeypatch):
     embed(1)
     settled()
     assert ("more than 100 objects" in bypasses(embed), client.stored) == (True, {})
+
+
+def test_none_that_followed_an_uncached_warm_up_is_no_hit_for_a_fresh_instance():
+    class Predictor:
+        def __init__(self):
+            self.features = np.zeros(4)
+
+        def set_image(self, n):
+            self.features[:] = n
+
+    warm, fresh, client = Predictor(), Predictor(), FakeClient()
+    warm.set_image(1)
+    for predictor in warm, fresh:
+        wrap(predictor.set_image, client)(1)
+    assert fresh.features[0] == 1
