@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 from collections import Counter
@@ -10,24 +11,31 @@ from collections.abc import Iterable, Iterator
 from ..client.images.files import has_image_extension
 
 ACCESS_LOG_COLUMNS = ("time", "device", "image", "bytes")
-# Matches the start of the nginx and Apache combined log format. Apache may prepend the virtual host.
-_ACCESS_LOG_LINE = re.compile(
-    r"(?:\S+:\d+ )?(?P<device>\S+) \S+ [^\[]*\[(?P<time>\d\d/[A-Z][a-z]{2}/\d{4}:[\d:]{8} [+-]\d{4})\] "
-    r'"(?:(?P<method>[A-Z]+) (?P<url>\S+)[^"]*|[^"]*)" (?P<status>\d{3}) (?P<bytes>\d+|-)',
+CLIENT_CHARS_MAX = 1024
+"""How much of the text before a request's time is searched for the client."""
+# The common and combined log formats of nginx and Apache, from the time on.
+_REQUEST = re.compile(
+    r" \[(?P<time>\d\d/[A-Z][a-z]{2}/\d{4}:[\d:]{8} [+-]\d{4})\] "
+    r'"(?:(?P<method>[A-Z]+) (?P<url>\S+)(?: [^"]*)?|[^"]*)" (?P<status>\d{3}) (?P<bytes>\d+|-)',
     re.ASCII,
 )
+# Terminal colors, remarks in parentheses, and every member of a list but the first.
+_DECORATION = re.compile(r'\x1b\[[\d;]*[A-Za-z]| \([^()]*\)|, ?[^\s,"]+', re.ASCII)
+# IPv6, or else IPv4, to which grep may have attached a file name.
+_ADDRESS = re.compile(r"((?=.*::|(?:\w+:){7})[\da-fA-F:.]+(?:%\w+)?)|(?:.*[:|=])?(\d+\.\d+\.\d+\.\d+)", re.ASCII)
+_JSON_START = re.compile(r'\s*(?:\{|\[\s*(?:[{\["\]]|$))')
 # OK, Partial Content and Not Modified all mean that someone viewed the image.
 _VIEWED_STATUSES = ("200", "206", "304")
 
 
 def is_json(line: str) -> bool:
     """Return whether a file whose first line is `line` looks like JSON."""
-    return line.lstrip().startswith(("{", "["))
+    return _JSON_START.match(line) is not None
 
 
 def is_access_log(line: str) -> bool:
     """Return whether `line` is in the format of a web server access log."""
-    return _ACCESS_LOG_LINE.match(line) is not None
+    return _REQUEST.search(line) is not None
 
 
 def parse_json_lines(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, object]]]:
@@ -53,8 +61,16 @@ def parse_access_log(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tu
 
     All other lines that are not blank are counted in `skipped`, by reason.
     """
+    for number, match in find_image_requests(lines, skipped):
+        device = _find_client(match.string[: match.start()][-CLIENT_CHARS_MAX:])
+        size = match["bytes"] if match["status"] == "200" else ""
+        yield number, (match["time"], device, match["url"], size)
+
+
+def find_image_requests(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tuple[int, re.Match[str]]]:
+    """Yield the line number of each successful GET of an image, and a match with its time, url, status and bytes."""
     for number, line in enumerate(lines, 1):
-        if (match := _ACCESS_LOG_LINE.match(line)) is None:
+        if (match := _REQUEST.search(line)) is None:
             if line.strip():
                 skipped["not in access log format"] += 1
         elif match["method"] != "GET" or match["status"] not in _VIEWED_STATUSES:
@@ -62,5 +78,25 @@ def parse_access_log(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tu
         elif not has_image_extension(match["url"].partition("?")[0]):
             skipped["not an image URL"] += 1
         else:
-            size = match["bytes"] if match["status"] == "200" else ""
-            yield number, (match["time"], match["device"], match["url"], size)
+            yield number, match
+
+
+@functools.lru_cache(maxsize=4096)
+def _find_client(text: str) -> str:
+    """Return the client from text that ends with the client, its identd name (usually "-") and its user.
+
+    Counting words is not enough, because anything may precede the client, and a user's name may contain spaces.
+    """
+    words = _DECORATION.sub("", text).split()
+    if len(words) <= 2:
+        return words[0] if words else "-"
+    host_name = ""
+    for index in reversed(range(len(words) - 2)):
+        word = words[index]
+        if address := _ADDRESS.fullmatch(word.strip('"[]')):
+            return address[1] or address[2]
+        if word.endswith((":", "|")):  # The end of a syslog header or of a container's name.
+            break
+        if not host_name and word != "-" and words[index + 1] == "-":
+            host_name = word
+    return host_name or words[-3]

@@ -23,6 +23,8 @@ from .cells import UNITS, NumberParser, TimeParser, has_regional_date, is_time
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
 """The number of lines to search for a header, since an export may begin with a title or other preamble."""
+STARTUP_LINES_MAX = 100_000
+"""The number of lines to search for a web server's first request."""
 # Alternative column names in order of preference, normalized to lowercase without separators.
 _COLUMN_ALIASES = {
     "time": ("timestamp", "ts", "@timestamp", "datetime", "timelocal", "timeiso8601"),
@@ -111,6 +113,8 @@ class TableReader:
 
     def _read_text(self) -> Iterator[Row]:
         """Yield the rows of a plain or gzipped text file. The format is detected from the content, not the name."""
+        if self.path.is_fifo() or self.path.is_char_device():
+            raise InvalidValue(f"{self.path}: a log is read more than once, so it cannot be a pipe. Save it to a file.")
         with self.path.open("rb") as start:
             magic = start.read(4)
         if magic == _WORKBOOK:
@@ -120,12 +124,12 @@ class TableReader:
             encoding = detect_encoding(start.read(4))
         with open_file(self.path, "rt", newline="", encoding=encoding, errors=choose_error_handler(encoding)) as file:
             head = list(itertools.islice(file, HEAD_LINES))
+            is_access_log = self._is_access_log(head, file)
             file.seek(0)
-            first = next(filter(str.strip, head), "")
-            if log_lines.is_json(first):
-                yield from self._read_json(file)
-            elif log_lines.is_access_log(first):
+            if is_access_log:
                 yield from self._read_access_log(file)
+            elif log_lines.is_json(next(filter(str.strip, head), "")):
+                yield from self._read_json(file)
             else:
                 yield from self._read_csv(file, head)
 
@@ -150,6 +154,14 @@ class TableReader:
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}, {error}") from None
         if pickers and not any(pickers.values()):
             self._raise_missing_column(next(iter(pickers)))
+
+    def _is_access_log(self, head: Sequence[str], rest: TextIO) -> bool:
+        """Return whether a web server's request precedes any header, below which it would be a cell of a table."""
+        for index, line in enumerate(itertools.islice(itertools.chain(head, rest), STARTUP_LINES_MAX)):
+            if log_lines.is_access_log(line):
+                _, header_line, _ = self._detect_layout(head[:index])
+                return not header_line
+        return False
 
     def _read_access_log(self, file: TextIO) -> Iterator[Row]:
         pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
