@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Iterable
 from datetime import timezone
@@ -53,6 +54,7 @@ _ZONE = re.compile(r" ?(?:(?:UTC|GMT)?([+-][\d:]+)|UTC|GMT)$", re.ASCII)
 # 12/18/2026 or 18-12-2026. The order of day and month depends on the region.
 _REGIONAL_DATE = re.compile(r"\s*(\d{1,2})[/-](\d{1,2})[/-](\d{4}),? +(\d{1,2})(?=:)", re.ASCII)
 _TWELVE_HOUR = re.compile(r"(?<=[T ])(0?[1-9]|1[0-2])(:[\d:.,]+)\s?([AP])M\b", re.IGNORECASE)
+_ACCESS_LOG_TIME = re.compile(r"(\d\d/\w{3}/\d{4}:\d\d):([0-5]\d):([0-5]\d)( [+-]\d{4})", re.ASCII)
 _DATE_WITH_SECONDS = re.compile(r"\d{4}-?\d\d-?\d\d[T ]\d\d:?\d\d:?\d\d", re.ASCII)
 
 
@@ -147,6 +149,7 @@ class TimeParser:
         self._are_dates: bool | None = None
         self._have_zones: bool | None = None
         self._is_day_first: bool | None = None
+        self._parse_hour = functools.lru_cache(maxsize=1024)(self._parse_date)
 
     def infer_date_order(self, texts: Iterable[str]) -> None:
         """Infer the order of day and month from the first date in `texts` that has a day after the 12th."""
@@ -157,6 +160,12 @@ class TimeParser:
 
     def parse(self, text: str) -> float:
         """Parse a date as Unix time, or a number in the file's own unit. Raises `ValueError` if `text` is invalid."""
+        if self._are_dates and (match := _ACCESS_LOG_TIME.fullmatch(text)):
+            hour, minutes, seconds, zone = match.groups()
+            try:  # Parsing a date costs more than the rest of a line, so do it once per hour.
+                return self._parse_hour(f"{hour}:00:00{zone}") + 60 * int(minutes) + int(seconds)
+            except ValueError:
+                pass  # The error below quotes the original text.
         if self._are_dates is not True:
             try:
                 time = self._numbers.parse(text)

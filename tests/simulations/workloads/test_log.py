@@ -231,6 +231,14 @@ def test_access_log_yields_successful_image_requests(tmp_path: Path, site: str) 
         read_log(path)
 
 
+def test_access_log_times_cross_hours_and_reject_impossible_dates(tmp_path: Path) -> None:
+    line = '::1 - - [{} +0530] "GET /a.jpg HTTP/1.1" 200 7\n'
+    text = "".join(map(line.format, ("31/Dec/2026:23:58:00", "31/Dec/2026:23:59:59", "01/Jan/2027:00:01:02")))
+    assert read_log(write_log(tmp_path, text)).times.tolist() == [0, 119, 182]
+    with pytest.raises(InvalidValue, match="line 4: time '31/Feb/2027:00:01:02"):
+        read_log(write_log(tmp_path, text + line.format("31/Feb/2027:00:01:02")))
+
+
 def test_json_lines_accept_column_aliases(tmp_path: Path) -> None:
     lines = [
         '{"level": "info", "msg": "started"}',
