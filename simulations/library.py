@@ -47,6 +47,9 @@ def add_library(requests: Requests, library: str, catalog: NDArray[np.int64], se
             f"library = {library!r} has {len(ids):,} images; the simulator models up to {LIBRARY_FEATURES_MAX:,}"
         )
     in_library, warnings = np.isin(requests.ids, ids), list(requests.warnings)
+    if share is None and requests.urls is not None:
+        url_ids, images = requests.urls.T
+        in_library[images[np.isin(url_ids, ids)]] = True
     if share is None and not in_library.any():
         warnings.append(f"the log requests none of the library's {len(ids):,} images; list them as the log names them")
     return replace(requests, in_library=in_library, library_images=len(ids), warnings=warnings)

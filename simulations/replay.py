@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from ..protocol.errors import InvalidValue
 from .entry_sizes import round_to_classes
-from .library import add_library
+from .library import add_library, parse_share
 from .machines import models
 from .scenario import DEVICES_MAX, HOURS_MAX, SCENARIOS, SITES_MAX, Scenario
 from .sites import find_site, generate_sites, select_site
@@ -39,7 +39,7 @@ def fit_to_log(scenario: Scenario) -> Scenario:
 
 def _adopt_log(scenario: Scenario) -> Scenario:
     path = Path(scenario.workload)
-    log = _load_log(path)
+    log = _load_log(scenario)
     site = log.site_names[find_site(log, scenario.site)]
     scenario = replace(scenario, site=site, sites=_choose_sites(scenario, log))
     log = select_site(log, scenario.site, scenario.sites)
@@ -124,7 +124,7 @@ def load_requests(scenario: Scenario) -> Requests:
 
 
 def _read_requests(scenario: Scenario) -> Requests:
-    whole_log = _load_log(Path(scenario.workload))
+    whole_log = _load_log(scenario)
     log = select_site(whole_log, scenario.site, scenario.sites)
     names, devices, warnings = log.device_names, scenario.devices, list(log.warnings)
     if whole_log.sites is not None and "site" not in scenario.explicit:
@@ -160,15 +160,17 @@ def _read_requests(scenario: Scenario) -> Requests:
     )
 
 
-def _load_log(path: Path) -> Requests:
+def _load_log(scenario: Scenario) -> Requests:
     """Read a log, reusing the previous result if the file is unchanged. Plans and sweeps replay one log many times."""
+    path = Path(scenario.workload)
+    has_list = bool(scenario.library) and parse_share(scenario.library) is None
     try:
         status = path.stat()
     except OSError as error:
         raise InvalidValue(f"{path}: {error.strerror}") from error
-    return _read_version(path, (status.st_ino, status.st_size, status.st_mtime_ns))
+    return _read_version(path, (status.st_ino, status.st_size, status.st_mtime_ns), scenario.image_key, has_list)
 
 
 @functools.lru_cache(maxsize=1)
-def _read_version(path: Path, version: tuple[int, ...]) -> Requests:
-    return read_log(path)
+def _read_version(path: Path, version: tuple[int, ...], image_key: str, with_urls: bool) -> Requests:
+    return read_log(path, image_key, with_urls=with_urls)

@@ -19,6 +19,7 @@ from ..common.text_files import choose_error_handler, detect_encoding
 from ..protocol.errors import InvalidValue
 from . import log_lines
 from .cells import UNITS, NumberParser, TimeParser, has_regional_date, is_time
+from .log_images import LogImages
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
@@ -66,7 +67,12 @@ class TableReader:
     """
 
     def __init__(
-        self, path: Path, required: Sequence[str], optional: Sequence[str], named_only: Sequence[str] = ()
+        self,
+        path: Path,
+        required: Sequence[str],
+        optional: Sequence[str],
+        named_only: Sequence[str] = (),
+        image_key: str = "auto",
     ) -> None:
         self.path = path
         self.names = (*required, *optional, *named_only)
@@ -78,6 +84,10 @@ class TableReader:
         """The line number of the first data row, once it has been read."""
         self.part = 0
         """Which of several concatenated files the latest row came from. Each repeated header starts one."""
+        self.url = ""
+        """The URL of the latest row, if the file is a web server's log. The row itself has its image's name."""
+        self._image_key = image_key
+        self._image_warnings: list[str] = []
         self._skipped: Counter[str] = Counter()
         self._required = len(required)
         self._positional = len(required) + len(optional)
@@ -105,8 +115,11 @@ class TableReader:
             raise InvalidValue(f"{self.path}: {getattr(error, 'strerror', None) or error}") from error
 
     def warnings(self) -> list[str]:
-        """Describe the lines that `rows` has skipped."""
-        return [f"skipped {count:,} of the log's lines: {reason}" for reason, count in self._skipped.items()]
+        """Describe the lines that `rows` has skipped, and how it told images apart."""
+        warnings = [f"skipped {count:,} of the log's lines: {reason}" for reason, count in self._skipped.items()]
+        if self._image_key != "auto" and not self.url:
+            warnings.append("--image-key has no effect, because the log is a table and not a web server's access log")
+        return warnings + self._image_warnings
 
     def _read(self) -> Iterator[Row]:
         return self._read_parquet() if self.path.name.lower().endswith(".parquet") else self._read_text()
@@ -166,7 +179,11 @@ class TableReader:
     def _read_access_log(self, file: TextIO) -> Iterator[Row]:
         pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
         self._configure_parsers(",", "")
-        for line, cells in log_lines.parse_access_log(file, self._skipped):
+        images = LogImages(file, self._image_key)
+        self._image_warnings = images.warnings()
+        file.seek(0)
+        for line, cells, url in images.name_rows(log_lines.parse_access_log(file, self._skipped)):
+            self.url = url
             yield line, pick((*cells, ""))
         if not line:
             raise InvalidValue(f"{self.path}: no image requests found; expected URLs that end in .jpg, .png or similar")

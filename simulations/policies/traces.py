@@ -31,11 +31,11 @@ class Trace:
     warnings: tuple[str, ...] = field(default=(), compare=False)
 
 
-def read(path: Path) -> Trace:
+def read(path: Path, image_key: str = "auto") -> Trace:
     """Read a trace from a log or a `.u64.gz` file. Raises `InvalidValue` if it is unreadable, malformed or empty."""
     is_u64 = path.name.lower().endswith(U64_SUFFIX)
     name = Path(path.stem if path.suffix.lower() == ".gz" else path).stem
-    trace = _read_u64(name, path) if is_u64 else _read_table(name, path)
+    trace = _read_u64(name, path) if is_u64 else _read_table(name, path, image_key)
     if not trace.keys:
         raise InvalidValue(f"{path}: the file contains no requests")
     return trace
@@ -53,12 +53,12 @@ def _read_u64(name: str, path: Path) -> Trace:
     return Trace(name, keys.tolist(), [1] * len(unique))
 
 
-def _read_table(name: str, path: Path) -> Trace:
+def _read_table(name: str, path: Path, image_key: str) -> Trace:
     """Read a tabular trace and sort it by time. Each key gets the first size given for it, or else the mean.
 
     The same key is a separate entry for each encoder. The `entry_bytes` of a node's log take precedence over `size`.
     """
-    table = TableReader(path, ("time", "key"), ("size",), (*ENCODER_COLUMNS, "entry_bytes"))
+    table = TableReader(path, ("time", "key"), ("size",), (*ENCODER_COLUMNS, "entry_bytes"), image_key)
     encoders = LogEncoders()
     ids_by_encoder: defaultdict[int, dict[str, int]] = defaultdict(dict)
     keys: list[int] = []

@@ -27,7 +27,7 @@ _DIGEST_COLUMNS = ("digest", "sha256")
 _STRIP_CHARS = " \t\u00a0\"'=`"  # Spreadsheets write ="12" to force text, and pasted values may include quotes.
 
 
-def read_log(path: Path) -> Requests:
+def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) -> Requests:
     """Read requests from a table with the columns time, device, digest and some optional ones.
 
     Any other image identifier may replace the digest. `bytes` is the image's file size, `entry_bytes` is the size of
@@ -35,10 +35,12 @@ def read_log(path: Path) -> Requests:
     appearance, and times are relative to the first request.
     An image gets a separate number and digest for each encoder, so that only requests for the same encoder can hit.
 
+    For a web server's log, `image_key` is one of `IMAGE_KEYS`, and `with_urls` fills in `Requests.urls`.
+
     Raises:
         InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
-    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site", "node_id"))
+    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site", "node_id"), image_key)
     encoders, writers = LogEncoders(), LogDevices()
     times, writer_ids, image_ids = array("d"), array("q"), array("q")
     site_ids, ids = array("q"), array("q")
@@ -46,6 +48,7 @@ def read_log(path: Path) -> Requests:
     site_names: list[str] = []
     images: dict[bytes, int] = {}
     sizes: list[int] = []
+    url_ids = array("q")
     entry_sizes, image_encoders = array("q"), array("q")
     for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name, node_id) in table.rows():
         if not encoder and "@" in size:  # A node's log without its header, as `tail` or `grep` leaves it.
@@ -80,6 +83,8 @@ def read_log(path: Path) -> Requests:
         site_ids.append(site)
         writer_ids.append(writer)
         image_ids.append(image)
+        if with_urls and table.url:
+            url_ids.append(image_id(parse_digest(table.url, "image")))
     if not times:
         raise InvalidValue(f"{path}: the file contains no requests")
     # Servers log slow responses out of order, and logs may have been concatenated.
@@ -89,6 +94,10 @@ def read_log(path: Path) -> Requests:
     except AmbiguousValue as error:
         raise InvalidValue(f"{path}, from line {table.first_line}: {error}") from None
     devices = writers.resolve()
+    urls = None
+    if url_ids:
+        distinct, first = np.unique(url_ids, return_index=True)
+        urls = np.column_stack((distinct, np.asarray(image_ids)[first]))
     return Requests(
         times_s - times_s[0],
         np.array(devices.by_writer, np.int64)[np.array(writer_ids)[order]],
@@ -103,6 +112,8 @@ def read_log(path: Path) -> Requests:
         sites=np.array(site_ids, np.int64)[order] if len(sites) > 1 else None,
         site_names=site_names,
         has_node_ids=writers.has_ids,
+        addresses=devices.names if table.url else (),
+        urls=urls,
     )
 
 
