@@ -12,6 +12,8 @@ from ..machines.cloud import default_latency_ms
 from ..machines.links import LINKS
 from ..workloads.catalog import IDENTICAL_FILES
 
+LISTED_ADDRESSES_MAX = 3
+ADDRESS_CHARS_MAX = 45  # The longest IPv6 address.
 _LOGGED_FILES = "the images that have the same digest or name in the log"
 
 
@@ -31,6 +33,15 @@ def describe_identical_files(runs: Sequence[Mapping[str, Any]]) -> str:
     """Return what the workloads of `runs` suppose that devices share, on which every hit from a peer depends."""
     files = _list_choices(IDENTICAL_FILES.get(run["workload"], _LOGGED_FILES) for run in runs)
     return f"Assumed identical across devices: {files}. Live frames never are, even if two cameras see one scene."
+
+
+def describe_addresses(addresses: Sequence[str], total: int) -> list[str]:
+    """Return a line with the first of a web log's `total` clients, so that a misread field shows, or else no line."""
+    if not total:
+        return []
+    listed = [escape_controls(address[:ADDRESS_CHARS_MAX]) for address in addresses[:LISTED_ADDRESSES_MAX]]
+    more = f" and {total - len(listed):,} more" if total > len(listed) else ""
+    return [f"Devices in the log: {', '.join(listed)}{more}"]
 
 
 def describe_library(library: str) -> str:

@@ -19,7 +19,7 @@ from ..scenario import Scenario
 from ..workloads.requests import HOUR_S, Requests
 from ..world import estimate_cpu_s, simulate
 from . import measure
-from .conclusion import SETUPS, Score, conclude, withhold_verdict
+from .conclusion import SETUPS, Score, conclude, explain_idle_cloud, withhold_verdict
 from .misses import count_misses
 
 SERIAL_CPU_S_MAX = 6.0  # Shorter runs do not repay the startup of worker processes.
@@ -95,12 +95,17 @@ def summarize(scenario: Scenario, records: Records) -> dict[str, Any]:
     totals = {setup: measure.summarize_totals(record) for setup, record in records.items()}
     scores = {setup: Score.from_totals(total) for setup, total in totals.items()}
     requests = records["cluster"].requests
+    verdict = withhold_verdict(scenario.workload, len(requests), requests.active_devices, len(requests.addresses))
+    if not verdict:
+        cloud_usd = added_monthly_usd(totals, "monthly_usd_warm")
+        verdict = conclude(scores, has_helper=bool(scenario.helper), cloud_usd=cloud_usd)
+    faster_model_ms = measure.find_faster_model_ms(records["cluster_cloud"])
     return {
         **measure.summarize(records[configured_setup(scenario.cloud)]),
         "comparison": totals,
         "misses": count_misses(records["cluster"]),
-        "conclusion": withhold_verdict(scenario.workload, len(requests), requests.active_devices)
-        or conclude(scores, has_helper=bool(scenario.helper), cloud_usd=added_monthly_usd(totals, "monthly_usd_warm")),
+        "faster_model_ms": faster_model_ms,
+        "conclusion": explain_idle_cloud(verdict, scenario.model, faster_model_ms),
     }
 
 

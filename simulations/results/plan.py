@@ -16,7 +16,7 @@ from ..scenario import Scenario, entry_bytes
 from ..world import simulate
 from . import comparison
 from .assumptions import format_capacity
-from .conclusion import withhold_verdict
+from .conclusion import explain_idle_cloud, withhold_verdict
 from .measure import best_hit_rates, summarize_totals
 from .report import format_duration, format_model
 
@@ -164,7 +164,7 @@ def compare_setups(result: Plan, scenario: Scenario, p95_ms: float, progress: Pr
             verdict = "is not worth it for this target: a local cache of the same size on each device also meets it"
         else:
             verdict = "is worth it for this target: a local cache of the same size on each device misses it"
-        summary["conclusion"] = f"A cluster {verdict}."
+        summary["conclusion"] = explain_idle_cloud(f"A cluster {verdict}.", scenario.model, summary["faster_model_ms"])
     else:
         summary["conclusion"] = f"No cluster meets the target; judged by the mean, a{summary['conclusion'][1:]}"
     return summary

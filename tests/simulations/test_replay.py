@@ -8,7 +8,7 @@ import pytest
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
 from edgecache.simulations.replay import fit_to_log, load_requests
-from edgecache.simulations.results import sweep
+from edgecache.simulations.results import conclusion, sweep
 from edgecache.simulations.scenario import Scenario, load_scenario
 
 NO_SIZES = "the log has no entry sizes, so those of vit-b16 apply; pass --model NAME or SIZE"
@@ -74,6 +74,31 @@ def test_every_command_reports_deviations(command: str, tmp_path: Path, capsys: 
     for text in ("dropped 2 of 3 requests", "merged the log's 3 devices into 1", "best possible", "rpi5, estimated"):
         assert text in output
     assert output.splitlines()[-1].startswith("The log is too short for a verdict: it gave 1 of the 1,000")
+
+
+@pytest.mark.parametrize("command", ["cluster", "plan --p95-ms 500 --seeds 1", "sweep grid.toml --jobs 1"])
+@pytest.mark.parametrize(("clients", "listed"), [(1, "k\\x070\n"), (5, "k\\x070, k\\x071, k\\x072 and 2 more\n")])
+def test_every_command_explains_a_web_log(command, clients, listed, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(conclusion, "LOG_REQUESTS_MIN", 5)
+    line = 'k\a{0} - - [18/Dec/2026:10:00:0{1} +0000] "GET /{1}.jpg HTTP/1.1" 200 900\n'
+    Path("web.log").write_text("".join(line.format(n % clients, n) for n in range(5)))
+    Path("grid.toml").write_text("grid.seed = [1]")
+    flags = "--workload web.log --devices 1 --library 100% --encode-ms 20 --quiet"
+    assert cli.main(f"{command} {flags}".split()) == 0
+    output = capsys.readouterr().out
+    assert f"Devices in the log: {listed}" in output
+    assert ("X-Forwarded-For" in output) == (clients == 1)
+    assert "because vit-b16 takes 20 ms" in output
+
+
+def test_sweep_repeats_a_web_log_that_an_earlier_release_read_by_url(tmp_path: Path) -> None:
+    log, out = tmp_path / "web.log", tmp_path / "out.csv"
+    log.write_text('::1 - - [18/Dec/2026:10:00:00 +0000] "GET /a.jpg HTTP/1.1" 200 900\n')
+    row = sweep.run_scenario(fitted(log)) | {"requests": 99}
+    del row["image_key"], row["addresses"], row["faster_model_ms"]
+    sweep.write([row], out)
+    assert dict(sweep.run([fitted(log)], out, 1, None))[0]["requests"] == 1
 
 
 def test_published_log_needs_no_extension_or_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
