@@ -15,7 +15,7 @@ from zlib import crc32
 import numpy as np
 
 from .log_lines import find_image_requests
-from .log_sizes import CONTRAST, FEW_SIZES, find_recurring, label_files, list_tolerances
+from .log_sizes import CONTRAST, FEW_SIZES, FORMATS_MAX, find_recurring, label_files, list_tolerances
 
 IMAGE_KEYS = {
     "auto": "URLs and sizes",
@@ -234,7 +234,7 @@ def _predicts_size(keys: list[int], remainders: list[int], sizes: list[int], ove
     if len(set(known)) <= FEW_SIZES:
         tolerances.remove(0)  # Each client may get its own headers.
     return any(
-        _share_up_to(within, tolerance) > max(0.5, CONTRAST * _share_up_to(across, tolerance))
+        _share_up_to(within, tolerance) > max(1 / FORMATS_MAX, CONTRAST * _share_up_to(across, tolerance))
         for tolerance in tolerances
     )
 

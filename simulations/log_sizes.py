@@ -7,6 +7,7 @@ often than the sizes around it.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Sequence
@@ -15,9 +16,11 @@ from itertools import pairwise
 FRAMING_BYTES = 64  # Allows for a Keep-Alive header or chunked encoding.
 HEADER_BYTES = 512  # Allows for a cookie too.
 HANDSHAKE_BYTES_MAX = 8192  # Apache's %O counts bytes after encryption, which may include a TLS handshake.
+PADDING_BYTES_MAX = 4096
+FORMATS_MAX = 4  # As many as one URL plausibly negotiates.
 FEW_SIZES = 16
 SIZES_PER_FILE_MAX = 128
-"""Headers have a limited number of lengths, so more sizes than this are frames, however close they are."""
+"""More sizes than this are frames, however close they are, unless the log is known to count headers."""
 CONTRAST = 4
 """The factor by which one count must exceed another for the difference not to be taken as chance."""
 NEARBY_REQUESTS = 3
@@ -39,8 +42,11 @@ def list_tolerances(sizes: Sequence[int], overhead_bytes: int | None) -> list[in
 def find_recurring(sizes: Sequence[int], overhead_bytes: int | None) -> dict[int, int]:
     """Map each size of a recurring file to its largest. Return nothing if most responses belong to no such file."""
     ordered = sorted(sizes)
+    distinct = set(sizes)
+    # Padded frames leave gaps between their sizes, which must not make each size stand out.
+    padding = math.gcd(PADDING_BYTES_MAX, *distinct) if len(distinct) > FORMATS_MAX else 1
     for tolerance in list_tolerances(sizes, overhead_bytes):
-        margin = max(2 * tolerance, FRAMING_BYTES)
+        margin = max(2 * tolerance, 2 * padding, FRAMING_BYTES)
         files: dict[int, int] = {}
         explained = 0
         end = len(ordered)
@@ -51,7 +57,7 @@ def find_recurring(sizes: Sequence[int], overhead_bytes: int | None) -> dict[int
             if count > 1:
                 around = bisect_right(ordered, largest + margin) - bisect_left(ordered, ordered[start] - margin) - count
                 members = dict.fromkeys(ordered[start:end], largest)
-                if count >= CONTRAST * around and len(members) <= SIZES_PER_FILE_MAX:
+                if count >= CONTRAST * around and (overhead_bytes or len(members) <= SIZES_PER_FILE_MAX):
                     files |= members
                     explained += count
             end = start
@@ -62,8 +68,12 @@ def find_recurring(sizes: Sequence[int], overhead_bytes: int | None) -> dict[int
 
 def label_files(sizes: Sequence[int], overhead_bytes: int | None) -> Sequence[int]:
     """Return a positive label for each response, which is equal for the same file, or 0 if it was aborted."""
-    if len(set(sizes)) <= 1:
+    distinct = len(set(sizes))
+    if distinct <= 1:
         return sizes
+    runs = 1 + sum(before != after for before, after in pairwise(sizes))
+    if runs == distinct and FORMATS_MAX < runs <= len(sizes) / 2:
+        return sizes  # Each size repeats and then never returns, which headers would not explain.
     files = find_recurring(sizes, overhead_bytes)
     if not files:
         return _label_frames(sizes)

@@ -116,6 +116,19 @@ def test_each_image_gets_its_complete_size(tmp_path, responses, sizes):
     assert read_log(path).sizes.tolist() == sizes
 
 
+@pytest.mark.parametrize(
+    ("sizes", "images"),
+    [
+        pytest.param([51_200 + 1024 * (n % 12) for n in range(120)], 120, id="padded frames"),
+        pytest.param([50_000 + 9 * (n // 6) for n in range(120)], 20, id="slow camera"),
+        pytest.param([50_000 + n % 200 for n in range(400)], 1, id="many header lengths"),
+    ],
+)
+def test_sizes_in_a_log_that_counts_headers(tmp_path, sizes, images):
+    responses = [("/a.jpg", 200, size) for size in sizes] + [("/a.jpg", 304, 180)]
+    assert len(read_log(write(tmp_path, responses)).ids) == images
+
+
 def test_limits_on_samples_and_parameters_merge_no_images(tmp_path, monkeypatch):
     monkeypatch.setattr(log_images, "SAMPLED_REQUESTS_MAX", 400)
     assert hit_rate_error(tmp_path, *view_catalog("/a.jpg?s={nonce}" + "&x=1" * 30 + "&id={image}", "")) == 0
