@@ -10,11 +10,12 @@ from __future__ import annotations
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, count
 from zlib import crc32
 
 import numpy as np
 
-from .log_lines import find_image_requests
+from .log_lines import find_image_requests, parse_access_log
 from .log_sizes import CONTRAST, FEW_SIZES, FORMATS_MAX, find_recurring, label_files, list_tolerances
 
 IMAGE_KEYS = {
@@ -34,10 +35,11 @@ _SIZE_DIGITS_MAX = 18  # Fits in 64 bits.
 
 
 class LogImages:
-    """The image of each request that `find_image_requests` finds in `lines`."""
+    """The image of each request that `find_image_requests` finds in `lines`. Other lines count as `skipped`."""
 
-    def __init__(self, lines: Iterable[str], image_key: str) -> None:
-        responses = _Responses(lines)
+    def __init__(self, lines: Iterable[str], skipped: Counter[str], image_key: str) -> None:
+        responses = _Responses(lines, skipped)
+        self._is_request = responses.is_request
         self._image_key = image_key
         self._images = array("I", [0]) * len(responses.sizes)
         self._is_complete = bytearray(len(responses.sizes))
@@ -46,15 +48,16 @@ class LogImages:
         for requests in responses.group_by_path():
             self._judge_path(responses, requests)
 
-    def name_rows(self, rows: Iterable[tuple[int, Sequence[str]]]) -> Iterator[tuple[int, Sequence[str], str]]:
-        """Replace the URL in each row of `parse_access_log` with its image's name, and yield the URL beside the row.
+    def read_rows(self, lines: Iterable[str]) -> Iterator[tuple[int, Sequence[str], str]]:
+        """Read the same `lines` again, and yield each request's line number, row with its image's name, and URL.
 
         The name is the image's first URL, followed by the line number if an earlier image has that name.
         """
         names = [""] * self._counts[self._image_key]
         taken = set()
-        # The server may have appended lines since the first pass.
-        for (line, cells), image, is_complete in zip(rows, self._images, self._is_complete, strict=False):
+        numbers = compress(count(1), self._is_request)
+        rows = parse_access_log(compress(lines, self._is_request), Counter())
+        for line, (_, cells), image, is_complete in zip(numbers, rows, self._images, self._is_complete, strict=False):
             time, device, url, size = cells
             if not names[image]:
                 names[image] = f"{url} {line}" if url in taken else url
@@ -64,7 +67,7 @@ class LogImages:
     def warnings(self) -> list[str]:
         """Say how the images were told apart, if another `--image-key` would give another number of them."""
         images = self._counts[self._image_key]
-        others = [f"--image-key {key} would give {count:,}" for key, count in self._counts.items() if count != images]
+        others = [f"--image-key {key} would give {other:,}" for key, other in self._counts.items() if other != images]
         if not others:
             return []
         parts = [f"the log's {IMAGE_KEYS[self._image_key]} give {_format_count(images, 'image')}"]
@@ -124,7 +127,8 @@ class LogImages:
 class _Responses:
     """The path, query and size of each request, as numbers. A partial or conditional download has the size 0."""
 
-    def __init__(self, lines: Iterable[str]) -> None:
+    def __init__(self, lines: Iterable[str], skipped: Counter[str]) -> None:
+        self.is_request = bytearray()  # By line.
         self.paths = array("I")
         self.urls = array("q")
         self.sizes = array("q")
@@ -136,7 +140,8 @@ class _Responses:
         self._votes: Counter[int] = Counter()
         """For each parameter, the paths on which it selects the image, minus those on which it does not."""
         numbers: dict[str, int] = {}
-        for _, match in find_image_requests(lines, Counter()):
+        for line, match in find_image_requests(lines, skipped):
+            self.is_request += b"\1".rjust(line - len(self.is_request), b"\0")
             url, status, logged = match.group("url", "status", "bytes")
             path, _, query = url.partition("?")
             size = 0 if logged == "-" else int(logged[:_SIZE_DIGITS_MAX])
@@ -243,5 +248,5 @@ def _share_up_to(differences: Sequence[int], tolerance: int) -> float:
     return sum(difference <= tolerance for difference in differences) / len(differences)
 
 
-def _format_count(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
+def _format_count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"

@@ -179,10 +179,10 @@ class TableReader:
     def _read_access_log(self, file: TextIO) -> Iterator[Row]:
         pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
         self._configure_parsers(",", "")
-        images = LogImages(file, self._image_key)
+        images = LogImages(file, self._skipped, self._image_key)
         self._image_warnings = images.warnings()
         file.seek(0)
-        for line, cells, url in images.name_rows(log_lines.parse_access_log(file, self._skipped)):
+        for line, cells, url in images.read_rows(file):
             self.url = url
             yield line, pick((*cells, ""))
         if not line:
