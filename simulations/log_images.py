@@ -31,6 +31,7 @@ SAMPLED_REQUESTS_MAX = 20_000
 """The parameters of a busier path are judged from evenly spaced runs of its requests."""
 _RUN_REQUESTS = 100
 _REPEATS_MIN = 8
+_UNIQUE_SHARE = 0.9
 _SIZE_DIGITS_MAX = 18  # Fits in 64 bits.
 
 
@@ -155,6 +156,8 @@ class _Responses:
                     self._names.append(crc32(parameter[: parameter.find(b"=") + 1]) & 0xFFFF)
                     self._values.append(crc32(parameter))
             self._offsets.append(len(self._values))
+        largest = max(self.sizes, default=0)
+        self._has_one_size = all(size in (0, largest) for size in self.sizes)
 
     def group_by_path(self) -> Iterator[Sequence[int]]:
         """Yield the requests of each path. The busiest come first, because their votes decide for the quiet ones."""
@@ -198,7 +201,9 @@ class _Responses:
                 break
             remainders = [key - value for key, value in zip(keys, columns[name], strict=True)]
             selects = _predicts_size(keys, remainders, sizes, self.overhead_bytes)
-            if selects is not None:
+            if self._has_one_size and any(sizes):
+                selects = len(set(keys)) <= _UNIQUE_SHARE * len(keys)  # Only a signature can be told without sizes.
+            elif selects is not None:
                 self._votes[name] += 1 if selects else -1
             elif self._votes[name]:
                 selects = self._votes[name] > 0
@@ -231,7 +236,7 @@ def _predicts_size(keys: list[int], remainders: list[int], sizes: list[int], ove
     if not any(across):
         return False if across else None
     known = [size for size in sizes if size]
-    if len(set(keys)) > 0.9 * len(keys) and find_recurring(known, overhead_bytes):
+    if len(set(keys)) > _UNIQUE_SHARE * len(keys) and find_recurring(known, overhead_bytes):
         return False  # Files recur although queries hardly do.
     tolerances = list_tolerances(known, overhead_bytes)
     if len(within) < _REPEATS_MIN:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import tracemalloc
+from collections import Counter
 from hashlib import sha256
 
 import pytest
@@ -183,3 +184,11 @@ def test_signatures_are_not_kept_in_memory(tmp_path):
         assert tracemalloc.get_traced_memory()[1] < path.stat().st_size / 5
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("template", ["/thumb.bmp?id={image}", "/thumb.bmp?id={image}&signature={nonce}"])
+def test_query_selects_the_image_if_all_sizes_in_the_log_are_equal(tmp_path, template):
+    urls = [template.format(image=number % 50, nonce=number) for number in range(400)]
+    lines = write(tmp_path, [(url, 200, 921_654) for url in urls]).read_text().splitlines()
+    rows = log_images.LogImages(lines, Counter(), "auto").read_rows(lines)
+    assert len({row[2] for _, row, _ in rows}) == 50
