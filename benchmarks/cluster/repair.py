@@ -1,9 +1,9 @@
-"""Measures how quickly a cluster restores its replicas after a node dies, and what that costs other requests.
+"""Measures how quickly a cluster restores its replicas, and what that costs other requests.
 
     python -m benchmarks.cluster.repair [FIGURE ...]
 
-`rate` kills one of three real nodes on loopback. `latency` runs on the simulated network in virtual time, and gives the
-same results on every machine.
+`rate` kills one of three real nodes on loopback. The others run on the simulated network in virtual time, so only their
+CPU times depend on the machine.
 """
 
 from __future__ import annotations
@@ -24,9 +24,14 @@ from typing import Any
 
 import edgecache
 import numpy as np
-from edgecache.protocol.keys import digest_of
+from edgecache.node.eviction.lru import LRU
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.writes.batches import PutEntry
+from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster
-from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.consistency.numbered import frame_payload, numbered_key, numbered_payload
+from edgecache.simulations.machines.links import LINKS, parse_link
 from edgecache.simulations.machines.modeled import FeatureModel
 from edgecache.simulations.machines.virtual_time import run
 
@@ -40,6 +45,9 @@ LOADS = ((1, 20_000), (196, 1_000))  # Tokens per entry, and entries.
 REPAIR_TIMEOUT_S = 300.0
 POLL_S = 0.02
 FETCH_GAP_S = 0.01
+FILLS = 4000
+LARGE_ENTRIES = 1_000_000
+IDLE_S = 3600.0
 
 
 def _get(node: Server, path: str) -> Any:
@@ -133,7 +141,7 @@ async def simulate(link: str, size: int, tokens: int, count: int, idle_s: float 
         await cluster.crash(0)
         await cluster.wait_until(lambda: any(node.stats.moved for node in survivors), 60.0)
         started, before = now(), sum(node.stats.moved for node in survivors)
-        busy_s = await fetch_while(lambda: not all(node.rebalancer.is_done for node in survivors))
+        busy_s = await fetch_while(lambda: not all(node.peer_selector.rings.is_balanced for node in survivors))
         moved = sum(node.stats.moved for node in survivors) - before
         return Repair(moved * payload.nbytes / (now() - started), before_s, busy_s)
 
@@ -152,7 +160,104 @@ def latency() -> None:
     print(report.Table("Simulated repair (latency: p50 / p95 in ms)", header, rows).markdown())
 
 
-FIGURES = {"rate": rate, "latency": latency}
+def _count_replicated(fleet: Fleet, keys: Sequence[FeatureKey]) -> str:
+    count = sum(all(key.packed in node.store for node in fleet.running_nodes()) for key in keys)
+    return f"{count:,} of {len(keys):,}"
+
+
+def _create_pair(**options: Any) -> Fleet:
+    return Fleet(2, disk_bytes={0: 2**28, 1: 2**28}, remembers_peers=True, **options)
+
+
+async def _fill_during_pause() -> str:
+    fleet, keys = _create_pair(), list(map(numbered_key, range(FILLS)))
+    async with fleet.cluster as cluster:
+        await asyncio.sleep(30)
+        pause = asyncio.ensure_future(fleet.pause(1, 5))
+        for start in range(0, FILLS, 250):
+            entries = [PutEntry(key, numbered_payload(key, 2), True) for key in keys[start : start + 250]]
+            await cluster.nodes[0].writes.put_many(entries)
+        await pause
+        await asyncio.sleep(30)
+        return _count_replicated(fleet, keys)
+
+
+async def _outrun_wifi() -> str:
+    """Store 60 results of 34 KB per second, as `cached` does, on 10 Mbit/s."""
+    fleet, keys = _create_pair(link=lambda index: parse_link("wifi:mbit=10")), list(map(numbered_key, range(FILLS)))
+    async with fleet.cluster as cluster:
+        await asyncio.sleep(30)
+        payload = frame_payload(keys[0], 1)
+        for key in keys:
+            await cluster.nodes[0].writes.put_many([PutEntry(key, payload, True, replicates_later=True)])
+            await asyncio.sleep(1 / 60)
+        await asyncio.sleep(600)
+        return _count_replicated(fleet, keys)
+
+
+def gaps() -> None:
+    """Print how many entries have two copies after their replication has failed."""
+    rows = [
+        ["30 s after a pause of 5 s", run(_fill_during_pause())],
+        ["10 minutes after fills have outrun Wi-Fi", run(_outrun_wifi())],
+    ]
+    print(report.Table("Entries with two copies", ["When", "Entries"], rows).markdown())
+
+
+async def _measure_waits() -> list[list[str]]:
+    def create_memory(index: int) -> MemoryStore:
+        return MemoryStore(2**32, LRU())
+
+    rows = []
+    async with Cluster(2, memory=create_memory, encoder=lambda index: None) as cluster:
+        holder, replica = cluster.nodes
+        template = numbered_payload(numbered_key(0), 2)
+        for number in range(LARGE_ENTRIES):
+            payload = template.with_key(numbered_key(number))
+            holder.store.put(payload)
+            replica.store.put(payload)
+        await asyncio.sleep(30)
+        await cluster.wait_until(lambda: holder.rebalancer.is_done and replica.rebalancer.is_done, REPAIR_TIMEOUT_S)
+        for lost in 20_000, 1:  # Each loss directly follows a scan, and concerns the keys that the next reads last.
+            for number in range(LARGE_ENTRIES - lost, LARGE_ENTRIES):
+                replica.store.evict(numbered_key(number).packed)
+            started = time.process_time()
+            waited_s = await cluster.wait_until(
+                lambda lost=lost: len(replica.store.memory) > LARGE_ENTRIES - lost, REPAIR_TIMEOUT_S
+            )
+            cpu_s = time.process_time() - started
+            rows.append([f"{lost:,}", f"{waited_s:.0f}", f"{cpu_s:.0f}", f"{waited_s + 2 * cpu_s:.0f}"])
+            await cluster.wait_until(lambda: len(replica.store.memory) == LARGE_ENTRIES, REPAIR_TIMEOUT_S)
+    return rows
+
+
+def wait() -> None:
+    """Print the wait for a repair. Virtual time omits the scan's CPU time, and the equal time for which it rests."""
+    header = ["Lost copies", "Virtual s", "CPU s", "Total s"]
+    print(report.Table(f"Wait for a repair among {LARGE_ENTRIES:,} entries", header, run(_measure_waits())).markdown())
+
+
+async def _measure_idle(entries: int) -> list[str]:
+    fleet = Fleet(3, disk_bytes={0: 2**22, 1: 2**23, 2: 2**23}, memory_bytes=2**20, remembers_peers=True)
+    async with fleet.cluster as cluster:
+        await asyncio.sleep(30)
+        for number in range(entries):
+            await cluster.nodes[number % 3].writes.put(frame_payload(numbered_key(number), 1), is_fill=True)
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(120)
+        sent_bytes, started = cluster.network.bytes_sent, time.process_time()
+        await asyncio.sleep(IDLE_S)
+        cpu_s = time.process_time() - started
+        return [f"{(cluster.network.bytes_sent - sent_bytes) / IDLE_S:.0f}", f"{1000 * cpu_s / IDLE_S:.2f}"]
+
+
+def idle() -> None:
+    """Print the cost of three idle nodes. To compare releases, put an earlier one on PYTHONPATH."""
+    rows = [["Converged", *run(_measure_idle(100))], ["Full", *run(_measure_idle(1000))]]
+    print(report.Table("An idle hour", ["Cluster", "Bytes per s", "CPU ms per s"], rows).markdown())
+
+
+FIGURES = {"rate": rate, "latency": latency, "gaps": gaps, "wait": wait, "idle": idle}
 
 
 def main() -> None:

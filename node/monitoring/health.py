@@ -227,6 +227,17 @@ def check_members(dead: Sequence[str]) -> Issue | None:
     return make_issue("members", summary, f"{names} stopped responding without shutting down", remedy[:TEXT_CHARS_MAX])
 
 
+def check_replicas(stalled: Sequence[str]) -> Issue | None:
+    """Return an issue for the reachable members, given by name, whose missing copies do not arrive."""
+    if not stalled:
+        return None
+    cause = f"no copy has reached {list_names(stalled)} for minutes, so one failure could lose entries"
+    remedy = (
+        "Check the network and the load of each device, then run edgecache doctor on it. Copying resumes by itself."
+    )
+    return make_issue("members", "Entries have too few copies", cause, remedy)
+
+
 def check_lone_node(now: float, other_keys: Mapping[str, float], *, is_keyed_on_loopback: bool) -> Issue | None:
     """Return the reason why a node has no members, if its owner seems to expect some.
 

@@ -194,6 +194,7 @@ def test_truncated_key_list_causes_no_false_miss(monkeypatch: pytest.MonkeyPatch
         async with Cluster(5) as cluster:
             holder, reader = cluster.nodes[:2]
             await asyncio.sleep(25.0)
+            holder.rebalancer.repairer.poll = lambda: False  # The entries must stay on this node.
             _store(holder, range(60))
             await asyncio.sleep(15.0)
             for number in range(51):  # Only unlisted keys remain.

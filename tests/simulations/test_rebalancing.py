@@ -12,7 +12,7 @@ from edgecache.client.cli.support.formatting import format_status
 from edgecache.node.node import Node
 from edgecache.node.peers.deadline import Deadline
 from edgecache.node.peers.peer_search import PeerSearch
-from edgecache.node.peers.replication import rebalancer as limits
+from edgecache.node.peers.replication import copier as limits
 from edgecache.node.ring.recent_rings import REBALANCE_DELAY_S
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
@@ -184,7 +184,7 @@ def test_owner_receives_missed_puts_after_short_outage(writer_crashes: bool) -> 
 
 
 @pytest.mark.parametrize("is_owner_unresponsive", [False, True])
-def test_backlog_is_delivered_by_node_without_local_replica(is_owner_unresponsive: bool) -> None:
+def test_replica_is_repaired_after_the_writer_has_lost_its_copy(is_owner_unresponsive: bool) -> None:
     """This happens if the nodes that owe the copy evict it, or drop it for a put through an older release."""
 
     async def scenario() -> None:
@@ -200,7 +200,7 @@ def test_backlog_is_delivered_by_node_without_local_replica(is_owner_unresponsiv
                 node.local_writer.delete_unstamped([entry.key.packed])
             if is_owner_unresponsive:  # Allow for one attempt, since an unresponsive holder may have the entry.
                 cluster.network.slow_down(owner.name, 2 * limits.QUERY_TIMEOUT_S)
-                await asyncio.sleep(2 * limits.HINT_RETRY_S)
+                await asyncio.sleep(20)
                 assert entry.key.packed not in replica.store
                 cluster.network.slow_down(owner.name, 0.0)
             await cluster.wait_until(lambda: entry.key.packed in replica.store, 60.0)
@@ -242,18 +242,17 @@ def test_replica_is_repaired_after_its_hints_are_lost() -> None:
 
 
 @in_virtual_time
-async def test_hinted_entry_goes_to_every_replica_that_lacks_it():
+async def test_stray_entry_goes_to_every_replica_that_lacks_it():
     async with _cluster(4, 2) as cluster:
         entry = ENTRIES[0]
         owner, replica = await _settled_holders(cluster, entry)
         substitute, bystander = (node for node in cluster.nodes if node not in (owner, replica))
         substitute.local_writer.store(entry, asyncio.get_running_loop().time())
-        substitute.replicator.backlog.add(owner.id, entry.key.packed)  # The hint is older than the other replica.
         await cluster.wait_until(lambda: all(entry.key.packed in node.store for node in (owner, replica)), 60.0)
         assert entry.key.packed not in bystander.store
 
 
-def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
+def test_owner_that_returns_before_rebalancing_is_repaired() -> None:
     async def scenario() -> None:
         async with _cluster(5, 2) as cluster:
             entry = ENTRIES[0]
@@ -263,7 +262,7 @@ def test_backlog_is_retained_for_owner_that_returns_in_time() -> None:
             await next(node for node in others if node is not owner).writes.put(entry)
             await cluster.wait_until(lambda: all(replica.id not in node.ring().nodes for node in others), 20.0)
             for node in others:
-                await node.rebalancer._deliver_hints()  # Delivery may be running while the membership changes.
+                await node.rebalancer.repairer.run()  # A repair may be running while the membership changes.
             cluster.network.thaw(replica.name)
             await cluster.wait_until(lambda: entry.key.packed in replica.store, 60.0)
             await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes), 60.0)
@@ -358,7 +357,7 @@ async def test_status_follows_a_repair() -> None:
 
 
 @in_virtual_time
-async def test_join_is_not_reported_as_a_shortage_but_a_missed_transfer_is() -> None:
+async def test_join_is_not_reported_as_a_shortage() -> None:
     async with _cluster(2, 2) as cluster:
         await asyncio.sleep(2 * REBALANCE_DELAY_S)
         await _put_all(cluster)
@@ -366,5 +365,3 @@ async def test_join_is_not_reported_as_a_shortage_but_a_missed_transfer_is() -> 
         await cluster.join()
         await cluster.wait_until(cluster.membership_converged)
         assert node.rebalancer.status() == ReplicaStatus(2, "waiting", 0, len(ENTRIES))
-        node.replicator.backlog.add(cluster.nodes[1].id, ENTRIES[0].key.packed)
-        assert node.rebalancer.status().shortage == "1 transfer is waiting for a retry"

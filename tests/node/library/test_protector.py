@@ -137,8 +137,7 @@ async def test_device_that_joins_under_camera_traffic_gets_its_files():
 
 
 @in_virtual_time
-async def test_scans_restore_missing_replicas_a_few_at_a_time(monkeypatch):
-    monkeypatch.setattr(protector, "REPAIRS_MAX", 4)
+async def test_repairs_restore_the_missing_replicas_of_files_on_a_full_disk():
     async with running(2) as fleet:
         node = fleet.cluster.nodes[0]
         await index(node, FILES[:5])

@@ -52,7 +52,6 @@ async def test_entry_is_sent_only_to_its_replicas() -> None:
             others = set(node.ring().holders(key)) - {node.id}
             assert set((await node.replicator.replicate([payload], now())).accepted[key]) == others
             assert {peer.id for peer in peers if key in peer.store} == others
-        assert not len(node.replicator.backlog)
 
 
 @in_virtual_time
@@ -64,10 +63,6 @@ async def test_next_node_substitutes_for_refusing_replica() -> None:
             holders = node.ring().holders(payload.key.packed)
             replicas = await node.replicator.replicate([payload], now())
             assert len(replicas.accepted[payload.key.packed]) == len(set(holders) - {node.id})
-            hints = [(full.id, payload.key.packed)] if full.id in holders else []
-            assert node.replicator.backlog.next_attempts() == hints
-            for peer_id, key in hints:
-                node.replicator.backlog.discard(peer_id, key)
 
 
 @in_virtual_time
@@ -81,7 +76,6 @@ async def test_silent_replica_gets_one_substitute() -> None:
         started = now()
         assert not (await node.replicator.replicate([payload], started)).accepted
         assert now() - started == pytest.approx(2 * replicator.PUT_TIMEOUT_S)
-        assert len(node.replicator.backlog) == 1
 
 
 @in_virtual_time
