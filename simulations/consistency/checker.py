@@ -61,7 +61,7 @@ def is_any_outrun(writes: Sequence[RecordedWrite]) -> bool:
 
 
 class HistoryChecker:
-    """Generates and checks one history. Every third seed has tables that overflow.
+    """Generates and checks one history. At least every third seed has tables that overflow.
 
     Odd seeds have a cloud tier, which they share with another site. Half of the fleets have one device with eight times
     the disk of the others, and only some devices run the encoder.
@@ -72,7 +72,8 @@ class HistoryChecker:
         self._faults = faults
         self._rng = random.Random(f"{seed}:history")
         devices = range(self._rng.randint(3, 5))
-        self._overflows = seed % 3 == 2
+        # Wrong values have come from a slow link together with small tables, so most such links get them.
+        self._overflows = seed % 3 == 2 or (seed % 7 == 1 and seed % 5 != 0)
         limits: dict[str, Any] = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
         encode_times_s = [0.05, *self._rng.choices([None, 0.001, 2.0], k=len(devices) - 1)]
@@ -131,7 +132,8 @@ class HistoryChecker:
                 await self._check_settled(workload, faults, other_site)
                 if workload.violations:
                     raise InvariantViolation(f"{workload.violations[0]} (seed {self._seed})")
-        return dict(workload.events)
+                self._fleet.checks.raise_if_violated(self._seed)
+        return dict(workload.events) | self._fleet.checks.events
 
     async def _wait_for_trims(self) -> None:
         """Wait for pending tombstone garbage collection, so that a temporary miss is not reported as divergence.
@@ -173,6 +175,8 @@ class HistoryChecker:
 
     async def _check_settled(self, workload: Workload, faults: HistoryFaults, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
+        for node in self._fleet.running_nodes():
+            self._fleet.checks.check_superseded(node)
         retainable = await asyncio.gather(*(self._check_key(workload, key) for key in workload.histories))
         await other_site.check_settled()
         current = {value for values in retainable for value in values}
@@ -183,6 +187,7 @@ class HistoryChecker:
         retired = set(range(len(self._cluster.nodes))).difference(self._fleet.running_devices())
         for name, content in self._fleet.files(without=retired):
             if name in self._fleet.bucket.objects and faults.has_lost_cloud_changes():
+                workload.skip("erasure of an object after all disks failed")
                 continue
             if replaced := values_in(content) - current:
                 write = next(write for write in workload.all_writes() if write.value in replaced)
@@ -199,8 +204,14 @@ class HistoryChecker:
             workload.report(key, f"no response from a healed cluster: {error}")
             return set()
         if not is_local and any(values):  # A node remembers a cloud miss for a minute, even if a late upload follows.
+            workload.skip("remembered miss of the bucket", sum(remembers_miss))
             values = [value for value, may_miss in zip(values, remembers_miss, strict=True) if value or not may_miss]
-        workload.report(key, history.check_settled(values, self._find_orphans(history)))
+        orphans = self._find_orphans(history)
+        workload.skip("refused put that only the bucket has", len(orphans))
+        for excuse in history.list_settled_excuses():
+            workload.skip(excuse)
+        workload.events["check of a settled key"] += 1
+        workload.report(key, history.check_settled(values, orphans))
         return history.retainable(values)
 
     def _find_orphans(self, history: History) -> set[int]:

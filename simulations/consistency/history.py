@@ -106,7 +106,7 @@ class History:
         winners = self._winners()
         expected = "; ".join(map(str, winners[-REPORTED_WRITES_MAX:]))
         ordered = [write for write in winners if not write.is_fill]
-        is_put_held = bool(ordered) and all(write.replicas for write in ordered)
+        is_put_held = self._is_put_held()
         for fill in self.writes:
             if fill.is_fill and fill.value in values and is_put_held:
                 return f"shadowed put: the settled cluster returns ({fill}) in place of ({ordered[-1]})"
@@ -118,6 +118,37 @@ class History:
         if None in values and is_put_held:
             return f"lost write: no device returns ({expected})"
         return None
+
+    def list_settled_excuses(self) -> list[str]:
+        """Return the checks that `check_settled` cannot make for this key."""
+        ordered = [write for write in self._winners() if not write.is_fill]
+        excuses = []
+        if not self._is_put_held():
+            if any(write.value is not None for write in ordered):
+                cause = "beside a concurrent write" if len(ordered) > 1 else "without a dependable replica"
+                excuses.append(f"loss of a put {cause}")
+            if self._is_filled():
+                excuses.append("agreement between fills")
+        return excuses
+
+    def find_read_excuse(self, device: int, started_at: float) -> str | None:
+        """Return why a read through `device` may return the value from before the last write, or None if it may not."""
+        ordered = (write for write in reversed(self.writes) if not write.is_fill)
+        last = next(ordered, None)
+        previous = next((write for write in ordered if write.value is not None), None)
+        if last is None or previous is None:
+            return None
+        if last.acknowledged_at >= started_at:
+            return "beside an unacknowledged write"
+        if last.is_forgotten or device in last.forgetful:
+            return "after an unsynced or discarded write"
+        if device not in last.witnesses:
+            return "on a device that the write may not have reached"
+        return None if previous.precedes(last) else "after concurrent writes or with wrong clocks"
+
+    def _is_put_held(self) -> bool:
+        ordered = [write for write in self._winners() if not write.is_fill]
+        return bool(ordered) and all(write.replicas for write in ordered)
 
     def retainable(self, values: list[int | None]) -> set[int | None]:
         """Return the values that may remain in storage while the settled cluster returns `values`."""

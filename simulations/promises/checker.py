@@ -58,7 +58,7 @@ class PromiseChecker:
                     await asyncio.gather(*map(self._workload.read_all, self._site.members))
                     await asyncio.sleep(RECOVERY_S)
             await self._check_settled()
-        return dict(self._findings.events)
+        return dict(self._findings.events) | self._site.fleet.checks.events
 
     async def _run_round(self, remaining: int) -> None:
         """Inject one or two faults, and meanwhile use this round's part of the room for the `remaining` rounds."""

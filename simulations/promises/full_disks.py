@@ -130,7 +130,7 @@ class FullDiskChecker:
             await self._load([self._create_key() for _ in range(room)], self._count_disk_entries() // 4, UNHURRIED_S)
             await asyncio.sleep(NOTICE_S)
             self._check()
-        return dict(self._findings.events)
+        return dict(self._findings.events) | site.fleet.checks.events
 
     # The workload
 
@@ -202,6 +202,7 @@ class FullDiskChecker:
         for key in filter(self._retention.has_lost_new_label, self._retention.files):
             self._retention.promised.pop(key, None)
             self._unreported.discard(key)
+            self._findings.skip("file whose new label a crash took")
         self._retention.check_settled()
         raise_if_violated(self._findings, self._site, self._seed)
 

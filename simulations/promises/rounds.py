@@ -95,3 +95,4 @@ def raise_if_violated(findings: Findings, site: Site, seed: int) -> None:
     if findings.violations:
         problems = "; ".join(f"{promise}: {problem}" for promise, problem in findings.violations.items())
         raise InvariantViolation(f"{problems}; {site} (seed {seed})")
+    site.fleet.checks.raise_if_violated(seed)

@@ -10,10 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...common.objectstore import names
-from ...node.eviction.policies import DEFAULT_POLICY, POLICIES
 from ...node.tiers.disk.records import HEADER_BYTES
 from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN, slot_bytes_for
-from ...node.tiers.memory.memory_store import MemoryStore
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Payload
 from ..consistency.fleet import Fleet, checked_network
@@ -81,8 +79,6 @@ class Site:
             disk_bytes={device: round(scales[device] * DISK_BYTES) for device in devices},
             remembers_peers=True,
             memory_bytes=MEMORY_BYTES,
-            # An arena frees its slots when the garbage collector runs, which no seed determines.
-            memory=lambda device: MemoryStore(MEMORY_BYTES, POLICIES[DEFAULT_POLICY](MEMORY_BYTES)),
             encoder=self.encoders.__getitem__,
             pack=lambda device: _pack,
             **checked_network(seed),

@@ -195,6 +195,8 @@ class Workload:
         if is_possible(Sources(self._site, device, started_at)):
             problem = f"the {name} that n{device} received at {started_at:.1f} s {failure}"
             self._findings.check(Promise.PROGRESS, not failure, problem)
+        else:
+            self._findings.skip("progress during or soon after a fault")
         if not task.done():
             task.cancel()  # The client gives up.
         elif not task.cancelled():
