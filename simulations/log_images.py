@@ -52,7 +52,7 @@ class LogImages:
     def read_rows(self, lines: Iterable[str]) -> Iterator[tuple[int, Sequence[str], str]]:
         """Read the same `lines` again, and yield each request's line number, row with its image's name, and URL.
 
-        The name is the image's first URL, followed by the line number if an earlier image has that name.
+        The name is the image's first URL, followed by its number if an earlier image has that name.
         """
         names = [""] * self._counts[self._image_key]
         taken = set()
@@ -61,7 +61,7 @@ class LogImages:
         for line, (_, cells), image, is_complete in zip(numbers, rows, self._images, self._is_complete, strict=False):
             time, device, url, size = cells
             if not names[image]:
-                names[image] = f"{url} {line}" if url in taken else url
+                names[image] = f"{url} {image}" if url in taken else url
                 taken.add(url)
             yield line, (time, device, names[image], size if is_complete else ""), url
 
