@@ -38,6 +38,7 @@ class Receiver:
     refusals: Refusals = field(default_factory=Refusals)
     failing_since: float = math.inf
     """When a transfer first failed, if none has succeeded since."""
+    failed_at: float = 0.0
 
     def has_room(self, *, is_indexed: bool) -> bool:
         return not (self.is_full_of_files if is_indexed else self.is_full)
@@ -67,7 +68,7 @@ class Copier:
     def forget_responses(self) -> None:
         """Try every member again. On another ring, or after a restart, it may have room or other limits."""
         for node, receiver in self.receivers.items():
-            self.receivers[node] = Receiver(failing_since=receiver.failing_since)
+            self.receivers[node] = Receiver(failing_since=receiver.failing_since, failed_at=receiver.failed_at)
 
     def may_accept(self, node: NodeId, key: bytes) -> bool:
         """Return False if `node` has said that it has no room for `key`, or has refused its current value."""
@@ -88,7 +89,8 @@ class Copier:
             if not receiver.has_room(is_indexed=is_indexed) or self._selector.peers.is_unreachable(node):
                 continue
             if not await self._copy_part(node, part, may_continue, is_indexed=is_indexed):
-                receiver.failing_since = min(receiver.failing_since, self._now())
+                receiver.failed_at = self._now()
+                receiver.failing_since = min(receiver.failing_since, receiver.failed_at)
                 return False
         return True
 

@@ -103,7 +103,7 @@ class Repairer:
             self._rings.request_repair(node)
 
     def _on_added(self, key: bytes) -> None:
-        if len(self._rings.ring().nodes) > 1:  # Otherwise, the next member starts a comparison of all keys.
+        if self._peers.peer_ids():  # Otherwise, the next member starts a comparison of all keys.
             self._changes.add_key(key)
 
     def _on_unlisted(self, node: NodeId, fingerprints: Sequence[int]) -> None:
