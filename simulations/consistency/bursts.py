@@ -35,7 +35,7 @@ SETTLE_S = 120.0
 START_S = 15.0
 SMALL_HINTS = 16
 FULL_SIZE_EVERY = 25  # These seeds keep the real table of hints, and take much longer.
-BATCHES = 100  # More than `REPLICATIONS_MAX`.
+BATCHES = 136  # More than `REPLICATIONS_MAX`.
 CHANGED_KEYS = 8
 PAGES_MIN = 4
 KEPT, CLEARED, OUTDATED = (EncoderIdentity.declared(name, "1") for name in ("kept", "cleared", "outdated"))
@@ -137,6 +137,7 @@ class BurstChecker:
                 await self._write(writer, [key])
             self._cluster.network.heal()
             await asyncio.sleep(SETTLE_S / 2)
+        await self._fill_beside_puts()
         is_away = self._rng.random() < 0.5
         if is_away:
             await self._fleet.shut_down(other)
@@ -150,6 +151,13 @@ class BurstChecker:
             self._values[key] = None
         if is_away:
             await self._cluster.restart(other)
+
+    async def _fill_beside_puts(self) -> None:
+        """Send each device fills for keys that were put. None may be stored, even where the put is not."""
+        for node in self._cluster.nodes:
+            for number in range(1, CHANGED_KEYS):
+                payload = numbered_payload(_create_key(-number, KEPT), next(self._numbers))
+                await node.writes.put(payload, is_fill=True, since=node.order.clock)
 
     async def _check_each_alone(self) -> None:
         ring = self._cluster.nodes[0].ring()

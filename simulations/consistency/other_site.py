@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ...node.writes.batches import PutEntry
@@ -82,7 +83,10 @@ class OtherSite:
                 assert write.value is not None
                 await site.cluster.nodes[0].writes.put_many([PutEntry(key, numbered_payload(key, write.value), True)])
                 self.uploads[key] = write
-            await site.cluster.wait_until(lambda: {self.uploads[key].value for key in keys} <= self._stored_values())
+            with suppress(TimeoutError):  # `check_settled` reports the missing uploads.
+                await site.cluster.wait_until(
+                    lambda: {self.uploads[key].value for key in keys} <= self._stored_values()
+                )
         for key in keys:
             write = self.uploads[key]
             write.is_fill, write.witnesses = True, set(range(len(self._nodes)))

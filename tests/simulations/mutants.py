@@ -94,7 +94,7 @@ BUGS = {
     "deleted-bytes-stay": ("history", SegmentFiles, "zero", returning()),
     "missed-writes-are-not-merged": ("burst", WriteSync, "merge", returning()),
     "write-is-not-repeated": ("burst", attempts, "ATTEMPTS", 1),
-    "fill-beside-a-put": ("history", FillGate, "_may_be_elsewhere", returning(False)),
+    "fill-beside-a-put": ("burst", FillGate, "_may_be_elsewhere", returning(False)),
     "late-fill-undoes-a-delete": ("history", LocalWriter, "is_written_after", returning(False)),
     # Invalidation
     "every-version-is-current": ("burst", VersionTable, "is_current", returning(True)),
