@@ -20,5 +20,5 @@ async def test_image_is_repeated_until_no_other_finishes_within_a_timeout():
 
     request = EncodeRequest(bytes(32), b"image", RequestOptions(None, None, None, window=window))
     with pytest.raises(NoNodeAnswers):
-        await request.send_http(SimpleNamespace(request=time_out, clock=SimpleNamespace(is_set=False)))
+        await request.send_http(SimpleNamespace(request=time_out, timeout_s=30, clock=SimpleNamespace(is_set=False)))
     assert attempts == [b"image"] * 4

@@ -98,6 +98,7 @@ def _store_entries(url):
 
     with edgecache.SyncClient(url) as cache, edgecache.SyncClient(url, namespace=NAMESPACE) as private:
         cache.put(digest("outdated"), features(0), encoder="mine", version="1")
+        until(lambda: not cache.stats()["cloud_pending"], "the upload, which the invalidation would cancel")
         cache.invalidate("mine", "2")
         cache.put(digest("float32"), features(1), exact=True, **MINE)
         cache.put(digest("float16"), features(2).astype(np.float16), exact=True, **MINE)
