@@ -217,23 +217,23 @@ async def _measure_waits() -> list[list[str]]:
             holder.store.put(payload)
             replica.store.put(payload)
         await asyncio.sleep(30)
-        await cluster.wait_until(lambda: holder.rebalancer.is_done and replica.rebalancer.is_done, REPAIR_TIMEOUT_S)
         for lost in 20_000, 1:  # Each loss directly follows a scan, and concerns the keys that the next reads last.
+            holder.rebalancer.repairer.compare_all()
+            await cluster.wait_until(lambda: holder.rebalancer.is_done, REPAIR_TIMEOUT_S)
             for number in range(LARGE_ENTRIES - lost, LARGE_ENTRIES):
                 replica.store.evict(numbered_key(number).packed)
-            started = time.process_time()
-            waited_s = await cluster.wait_until(
-                lambda lost=lost: len(replica.store.memory) > LARGE_ENTRIES - lost, REPAIR_TIMEOUT_S
-            )
+            started, moved = time.process_time(), holder.stats.moved
+            waited_s = await cluster.wait_until(lambda moved=moved: holder.stats.moved > moved, REPAIR_TIMEOUT_S)
             cpu_s = time.process_time() - started
-            rows.append([f"{lost:,}", f"{waited_s:.0f}", f"{cpu_s:.0f}", f"{waited_s + 2 * cpu_s:.0f}"])
-            await cluster.wait_until(lambda: len(replica.store.memory) == LARGE_ENTRIES, REPAIR_TIMEOUT_S)
+            await asyncio.sleep(20)
+            hidden = LARGE_ENTRIES - len(replica.store.memory)  # By colliding fingerprints.
+            rows.append([f"{lost:,}", f"{waited_s:.0f}", f"{cpu_s:.0f}", f"{waited_s + 2 * cpu_s:.0f}", str(hidden)])
     return rows
 
 
 def wait() -> None:
     """Print the wait for a repair. Virtual time omits the scan's CPU time, and the equal time for which it rests."""
-    header = ["Lost copies", "Virtual s", "CPU s", "Total s"]
+    header = ["Lost copies", "Virtual s", "CPU s", "Total s", "Still missing"]
     print(report.Table(f"Wait for a repair among {LARGE_ENTRIES:,} entries", header, run(_measure_waits())).markdown())
 
 
