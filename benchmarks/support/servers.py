@@ -52,11 +52,11 @@ def redis() -> Iterator[Server]:
 
 
 @contextlib.contextmanager
-def node(*flags: str, memory: str = "1GiB", encoder: str | None = None) -> Iterator[Server]:
-    """An edgecache-node without mDNS, and by default without an encoder."""
+def node(*flags: str, memory: str = "1GiB", encoder: str | None = None, prelude: str = "") -> Iterator[Server]:
+    """An edgecache-node without mDNS, and by default without an encoder. It first runs the Python code `prelude`."""
     model = "--no-encoder" if encoder is None else f"--encoder={encoder}"
     peer_port, http_port = _free_port(), _free_port()
-    command = "import sys; from edgecache.node.cli import node_main; sys.exit(node_main())"
+    command = f"{prelude}\nimport sys; from edgecache.node.cli import node_main; sys.exit(node_main())"
     with tempfile.TemporaryDirectory() as data_dir, _process(
         sys.executable, "-c", command, "--no-mdns", model, "--memory", memory, "--data-dir", data_dir,
         "--listen", f"127.0.0.1:{http_port}", "--peer-listen", f"127.0.0.1:{peer_port}", *flags,
