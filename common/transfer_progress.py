@@ -51,14 +51,16 @@ class TransferProgress:
             self._sources.remove(last_at)
             self.record(last_at())
 
-    async def wait(self, task: asyncio.Future[Any], silence_s: float) -> bool:
-        """Return True once `task` is done, or False once nothing has moved for `silence_s`."""
+    async def wait(self, task: asyncio.Future[Any], silence_s: float, timeout_s: float = math.inf) -> bool:
+        """Return True once `task` is done, or False after `timeout_s` or once nothing has moved for `silence_s`."""
         now = asyncio.get_running_loop().time
         silent_since = now()
+        deadline = silent_since + timeout_s
         with follow_progress(self.last_at):
             while True:
-                await asyncio.wait([task], timeout=silent_since + silence_s - now())
-                if task.done() or self.last_at() <= silent_since:
+                until = min(silent_since + silence_s, deadline)
+                await asyncio.wait([task], timeout=until - now())
+                if task.done() or until == deadline or self.last_at() <= silent_since:
                     return task.done()
                 silent_since = self.last_at()
 

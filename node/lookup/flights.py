@@ -57,6 +57,8 @@ class Flights:
         callers = Callers()
         if request.image is not None and not request.is_bulk:
             request.options = request.options._replace(ticket=request.options.ticket._replace(callers=callers))
+        if request.options.is_awaited():
+            request.options = request.options._replace(is_awaited=callers.is_first_alone)
         progress = TransferProgress()
         with progress.collect():
             task = start_call(self._load(request))

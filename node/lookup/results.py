@@ -12,6 +12,7 @@ from ...compat import StrEnum
 from ...protocol.features import Features
 from ...protocol.payload import NO_ENTRY_VERSION, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
+from ..tiers.tiered_store import IsAwaited, never_awaited
 from .tickets import INTERACTIVE, Ticket
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class LookupOptions(NamedTuple):
     """The camera or client that sent the request."""
     hints: EvictionHints = NO_HINTS
     ticket: Ticket = INTERACTIVE
+    is_awaited: IsAwaited = never_awaited
+    """The default is for the node's own lookups, whose hits always enter memory (`TieredStore.admit_hit`)."""
 
 
 class Requester(Enum):

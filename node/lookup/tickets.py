@@ -21,12 +21,18 @@ class Callers:
 
     def __init__(self) -> None:
         self._deadlines: list[float] = []
+        self._joins = 0
         self._listeners: list[Callable[[], None]] = []
         self.needed_by = math.inf
         """The deadline of the most patient caller, or else of the last one that left."""
         self.have_left = False
 
+    def is_first_alone(self) -> bool:
+        """Return whether the first caller still waits, and no other has joined it."""
+        return self._joins <= 1 and not self.have_left
+
     def join(self, needed_by: float) -> None:
+        self._joins += 1
         self._deadlines.append(needed_by)
         self._update()
 

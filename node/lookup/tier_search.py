@@ -7,11 +7,14 @@ this node is in contact with its cluster, and no write to the key arrived meanwh
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse
 from typing import TYPE_CHECKING
 
+from ...common.tasks import INLINE_BYTES_MAX
 from ...protocol.features import Source
 from ..peers.inconclusive import ConcurrentWrite, InconclusiveMiss
 from ..peers.peer_search import PeerSearch
@@ -70,17 +73,29 @@ class TierSearch:
         self._unfound = list(self._stamps)
         self._errors: dict[FeatureKey, InconclusiveMiss] = {}
 
-    async def read_local(self) -> None:
-        """Read from memory and the disk."""
-        store, reader, on_disk = self._tiers.store, self._tiers.reader, []
+    async def read_local(self, timeout_s: float = math.inf) -> None:
+        """Read from memory and the disk. Only a read that blocks needs a task, and `timeout_s` limits it."""
+        store = self._tiers.store
+        reader = self._tiers.reader
+        options = self._options
+        uncached = []
+        read_bytes = 0
         for key in self._missing():
-            if (entry := reader.read_memory(key, self._options.min_fidelity)) is not None:
+            if read_bytes > INLINE_BYTES_MAX:
+                read_bytes = 0
+                await asyncio.sleep(0)
+            if (entry := reader.read_memory(key, options.min_fidelity)) is not None:
                 self._found[key] = entry
-            elif store.is_on_disk(key.packed):
-                on_disk.append(key)
-            elif store.disk is not None:
+            elif store.disk is None:
+                continue
+            elif not store.is_on_disk(key.packed):
                 self._record(key, reader.disk_miss_error(key))
-        await self._read_each(on_disk, self._read_disk)
+            elif entry := reader.read_disk_nowait(key, options.min_fidelity, options.hints, options.is_awaited):
+                self._found[key] = entry
+                read_bytes += entry.payload.nbytes
+            else:
+                uncached.append(key)
+        await self._read_each(uncached, partial(self._read_disk, timeout_s=timeout_s))
 
     async def fetch_remote(self) -> None:
         """Fetch the missing keys from peers and the cloud, as far as the scope allows, and store them locally."""
@@ -88,16 +103,12 @@ class TierSearch:
         keys = {key.packed: key for key in self._missing()}
 
         def accept(node: NodeId, payloads: Sequence[Payload]) -> Iterator[bytes]:
-            name, hints = (
-                tiers.selector.peers.name(node),
-                options.hints._replace(cost_ms=1000 * (tiers.now() - started)),
-            )
-            for payload in payloads:
-                if payload.fidelity >= options.min_fidelity and (
-                    tiers.writer.store(payload, started, hints=hints) or tiers.validity.may_serve(payload)
-                ):
-                    self._found[keys[payload.key.packed]] = FoundFeatures(payload, Source.PEER, name)
-                    yield payload.key.packed
+            name = tiers.selector.peers.name(node)
+            hints = options.hints._replace(cost_ms=1000 * (tiers.now() - started))
+            precise = [payload for payload in payloads if payload.fidelity >= options.min_fidelity]
+            for payload in tiers.writer.store_hits(precise, started, hints, options.is_awaited):
+                self._found[keys[payload.key.packed]] = FoundFeatures(payload, Source.PEER, name)
+                yield payload.key.packed
 
         if keys and options.scope is not LookupScope.LOCAL:
             peers, isolation = PeerSearch(tiers.selector, keys, options.deadline, tiers.now), self._isolation_error()
@@ -156,9 +167,9 @@ class TierSearch:
             for key in missing:
                 self._record(key, peers.miss_error(key.packed) or isolation)
 
-    async def _read_disk(self, key: FeatureKey) -> InconclusiveMiss | None:
+    async def _read_disk(self, key: FeatureKey, timeout_s: float) -> InconclusiveMiss | None:
         reader, options = self._tiers.reader, self._options
-        if (entry := await reader.read_disk(key, options.min_fidelity, options.hints)) is None:
+        if (entry := await reader.read_disk(key, options, timeout_s)) is None:
             return self._record(key, reader.disk_miss_error(key))
         self._found[key] = entry
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
@@ -33,7 +34,7 @@ class TierCounters:
     """Monotonic counters for the reads and writes of the disk or cloud tier."""
 
     hits: int = 0
-    """Reads that returned a valid payload for promotion to memory. A shared read counts once."""
+    """Reads that returned a valid payload. A shared read counts once."""
     misses: int = 0
     corrupt: int = 0
     """Reads that returned corrupt data or the wrong payload."""
@@ -84,11 +85,13 @@ class LowerTier(Generic[_TierT]):
         self._progress = TransferProgress()  # Reads wait for each other, so they share this.
         self._tasks: TaskSet[Payload | None] = TaskSet()
 
-    async def get(self, key: bytes, timeout_s: float, promote: Promote, *, is_total: bool = True) -> Payload | None:
+    async def get(
+        self, key: bytes, promote: Promote, *, silence_s: float = math.inf, timeout_s: float = math.inf
+    ) -> Payload | None:
         """Read and validate `key`, and return the result of `promote(payload, read latency in seconds)`.
 
         Concurrent callers share one read, which uses the first caller's `promote` and continues after a timeout.
-        Returns None on a miss, an error, a timeout or a full backlog. Unless `is_total`, `timeout_s` limits silence.
+        Returns None on a miss, an error or a full backlog, after `timeout_s`, or after `silence_s` without progress.
         """
         task = self._reads.get(key)
         if task is None:
@@ -97,11 +100,7 @@ class LowerTier(Generic[_TierT]):
                 return None
             with self._progress.collect():
                 task = self._reads[key] = self._tasks.start(self._read(key, promote))
-        if is_total:
-            await asyncio.wait({task}, timeout=timeout_s)
-        else:
-            await self._progress.wait(task, timeout_s)
-        if not task.done():
+        if not await self._progress.wait(task, silence_s, timeout_s):
             self.counters.late += 1
             return None
         payload = None if task.cancelled() else task.result()
@@ -155,6 +154,9 @@ class LowerTier(Generic[_TierT]):
         self.counters.hits += 1
         self.counters.bytes_out += payload.nbytes
         return payload
+
+    def is_reading(self, key: bytes) -> bool:
+        return key in self._reads
 
     def is_inconclusive(self, key: bytes) -> bool:
         """Return whether a miss on `key` is inconclusive because its read is still running or would be shed."""
