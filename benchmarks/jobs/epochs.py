@@ -68,7 +68,7 @@ def store_data_set(node: servers.Server, kind: str) -> dict[str, np.ndarray]:
     arrays = itertools.cycle(np.random.default_rng(0).standard_normal((DISTINCT_ARRAYS, *SHAPES[kind]), np.float32))
     entries: dict[str, np.ndarray] = {}
     with connect(node) as client:
-        while len(entries) <= DATA_SET_MEMORIES * client.stats()["tiers"]["memory"]["items"]:
+        while len(entries) <= DATA_SET_MEMORIES * client.stats()["items"]:
             batch = {sha256(b"%d" % (len(entries) + number)).hexdigest(): next(arrays) for number in range(64)}
             client.put_many(batch, fill=True)
             entries |= batch
