@@ -66,6 +66,7 @@ class RequestOptions:
         timeout_s: float | None = None,
         model_ms: int = 0,
         has_image: bool = False,
+        upload: messages.AnnouncedUpload | None = None,
     ) -> messages.ClientGet:
         """Build the socket message that looks up `digest` in a node's memory or in `all_tiers`."""
         min_fidelity = -1.0 if self.min_fidelity is None else float(self.min_fidelity)
@@ -73,7 +74,7 @@ class RequestOptions:
         if not all_tiers:
             return messages.ClientGet(*fields)
         timeout_ms = 0 if timeout_s is None else to_timeout_ms(timeout_s)
-        return messages.ClientLookup(*fields, no_wait, locate, timeout_ms, model_ms, has_image)
+        return messages.ClientLookup(*fields, no_wait, locate, timeout_ms, model_ms, has_image, upload)
 
     def batch_lookup_message(
         self, digests: Sequence[bytes], timeout_s: float | None = None, no_wait: bool = False, model_ms: int = 0

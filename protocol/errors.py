@@ -77,6 +77,11 @@ class EncoderBusy(EncoderUnavailable):
 class EncoderOverloaded(EncoderBusy):
     """The encoder has more work than it can finish while its callers wait."""
 
+    @property
+    def detail(self) -> str:
+        """The explanation that a client receives."""
+        return f"The encoder is overloaded: {self}. Send fewer images, raise the timeout or add a device."
+
 
 class StaysHere(EncoderUnavailable):
     """This node cannot encode the image and is not allowed to forward it to another node."""

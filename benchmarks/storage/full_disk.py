@@ -31,6 +31,7 @@ from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.restarts import demote_all
+from edgecache.node.tiers.tiered_store import always_awaited
 from edgecache.node.tiers.warm_start import warm_memory
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
@@ -118,7 +119,7 @@ class Cache:
         """Request each image, store those that miss, and return the hit ratio. A file is labeled as a node would."""
         store, hits = self.store, 0
         for count, key in enumerate(map(key_of, images)):
-            if store.get(key.packed) or await store.get_from_disk(key.packed):
+            if store.get(key.packed) or await store.get_from_disk(key.packed, is_awaited=always_awaited):
                 hits += 1
             else:
                 features = payloads.encode(self._features, key)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from ...common.stats import Stats
+    from ...protocol.keys import FeatureKey
     from .results import FoundFeatures, Request
 
 
@@ -45,6 +46,11 @@ class Flights:
         if flight is None or flight.task.done():
             flight = self._start(identity, request)
         return await self._wait(flight, request)
+
+    def has_image(self, key: FeatureKey) -> bool:
+        """Return whether a lookup in progress has the image of `key`."""
+        requests = (flight.request for flight in self._flights.values())
+        return any(request.image is not None and request.key.packed == key.packed for request in requests)
 
     async def close(self) -> None:
         """Cancel the lookups that nobody waits for."""

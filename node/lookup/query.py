@@ -63,6 +63,10 @@ class FeatureQuery:
     """Whether the client is on this machine, and uploads the image after a miss."""
     needed_by: float = math.inf
     """When the caller of an image will give up, in event loop time."""
+    image_bytes: int = 0
+    """The size of the image that the client uploads after a miss, if it would rather be refused before that."""
+    caller: str = ""
+    """Tells the callers at one address apart."""
 
     @property
     def has_timeout(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from zlib import crc32
 
 if TYPE_CHECKING:
     import asyncio
@@ -82,6 +83,15 @@ class Ticket(NamedTuple):
     memory: ImageMemory | None = None
     callers: Callers | None = None
     """Everyone who shares the lookup of an interactive image."""
+    draw: float | None = None
+    """The tiebreaker of an announced image. If it had to win two draws, the first camera to send would be favored."""
+    image_digest: bytes = b""
+    """The image's SHA-256, if this node has computed it. In a namespace, it differs from the digest in the key."""
 
 
 INTERACTIVE = Ticket()
+
+
+def hash_camera(name: str | None) -> int:
+    """Return `Ticket.camera` for the name of a caller or a stream."""
+    return crc32(ascii(name).encode())

@@ -18,6 +18,7 @@ import math
 import statistics
 from bisect import bisect_left
 from collections import deque
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING
@@ -25,7 +26,7 @@ from typing import TYPE_CHECKING
 from ...common.bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from random import Random
 
     from .tickets import Callers, Ticket
@@ -99,11 +100,23 @@ class WaitingLine:
         self._departures = {False: _Departures(), True: _Departures()}
 
     def add(self, place: Place) -> None:
-        place.draw = self._rng.random()
+        place.draw = self._rng.random() if place.ticket.draw is None else place.ticket.draw
         self.places.append(place)
 
     def remove(self, place: Place) -> None:
         self.places.remove(place)
+
+    @contextmanager
+    def supposing(self, places: list[Place]) -> Iterator[None]:
+        """Treat `places` as the latest arrivals during this block, which must not change the line."""
+        actual = self.places
+        self.places = list(actual)
+        for place in places:
+            self.add(place)
+        try:
+            yield
+        finally:
+            self.places = actual
 
     def record_start(self, now: float, place: Place) -> None:
         self._served += 1

@@ -49,10 +49,12 @@ def build_batch_response(payloads: Sequence[Payload | None], unread: Collection[
     for index, payload in enumerate(payloads):
         if payload is None:
             sizes.append(messages.DID_NOT_FIT if index in unread else messages.NOT_STORED)
-        elif total and total + payload.nbytes > BATCH_BYTES_MAX:  # The first payload is sent whatever its size.
+            continue
+        size = payload.nbytes
+        if total and total + size > BATCH_BYTES_MAX:  # The first payload is sent whatever its size.
             sizes.append(messages.DID_NOT_FIT)
         else:
-            sizes.append(payload.nbytes)
+            sizes.append(size)
             blob.append(payload.sendable)
-            total += payload.nbytes
+            total += size
     return PeerResponse(messages.Batch(sizes), blob, total)

@@ -122,8 +122,7 @@ def to_problem(error: Exception) -> Problem | None:
         headers = {DELEGATE_HEADER: "never"} if isinstance(error, StaysHere) else {}
         headers["Retry-After"] = str(seconds)
         if isinstance(error, EncoderOverloaded):
-            detail = f"The encoder is overloaded: {error}. Send fewer images, raise the timeout or add a device."
-            return Problem(503, detail, code=ProblemCode.ENCODER_OVERLOADED, headers=headers)
+            return Problem(503, error.detail, code=ProblemCode.ENCODER_OVERLOADED, headers=headers)
         return Problem(503, str(error), code=ProblemCode.ENCODER_UNAVAILABLE, headers=headers)
     if isinstance(error, InconclusiveMiss | RequestTimeout):
         headers = {"Retry-After": str(math.ceil(RETRY_S))}

@@ -7,15 +7,18 @@ import math
 import re
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from aiohttp import web
 
 from ....protocol.errors import InvalidValue
 from ....protocol.fences import Fence, parse_stamp
 from ....protocol.http import (
+    CALLER_HEADER,
     DEFAULT_ENCODER_HEADER,
     FENCE_HEADER,
     HAS_IMAGE_HEADER,
+    IMAGE_BYTES_HEADER,
     MODEL_TIME_HEADER,
     NAMESPACE_HEADER,
     PATIENCE_HEADER,
@@ -28,6 +31,7 @@ from ....protocol.http import (
     TIMEOUT_MS_MAX,
 )
 from ....protocol.keys import format_digest, parse_digest, parse_encoder
+from ....protocol.messages import ANNOUNCED_BYTES_MAX
 from ....protocol.names import is_name
 from ....protocol.namespaces import Namespace
 from ....protocol.problems import ProblemCode
@@ -88,6 +92,14 @@ def parse_query(request: web.Request, allowed: Sequence[str] = PARAMETERS) -> Fe
         has_image=parse_bool(HAS_IMAGE_HEADER, headers.get(HAS_IMAGE_HEADER, "false")),
         needed_by=_parse_needed_by(request),
     )
+
+
+def add_announced_upload(request: web.Request, query: FeatureQuery) -> FeatureQuery:
+    """Return `query` with the upload that a GET announces. Raises `InvalidValue` if its size is malformed."""
+    if (text := request.headers.get(IMAGE_BYTES_HEADER)) is None:
+        return query
+    nbytes = parse_positive_int(IMAGE_BYTES_HEADER, text, ANNOUNCED_BYTES_MAX)
+    return replace(query, image_bytes=nbytes, caller=request.headers.get(CALLER_HEADER, ""))
 
 
 def _parse_is_bulk(priority: str) -> bool:

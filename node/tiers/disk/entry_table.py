@@ -62,7 +62,8 @@ class EntryTable:
         self._digests = reserve_bytes(length * DIGEST_BYTES)
         self._encoder_ids = reserve_column("I", length)  # 0 for a free row
         self._next = reserve_column("I", length)  # Links a hash chain or the free list.
-        self._buckets = reserve_column("I", rows_max // 2 | 1)
+        self._bucket_count = rows_max // 2 | 1
+        self._buckets = reserve_column("I", self._bucket_count)
         self._free = 0
         self._length = 0
         self._ids: dict[bytes, int] = {}
@@ -265,7 +266,7 @@ class EntryTable:
         return self._digests[row * DIGEST_BYTES : (row + 1) * DIGEST_BYTES]
 
     def _bucket_of(self, digest: bytes, encoder_id: int) -> int:
-        return (hash(digest) ^ encoder_id) % len(self._buckets)  # Users may invent digests, so they are not uniform.
+        return (hash(digest) ^ encoder_id) % self._bucket_count  # Users may invent digests, so they are not uniform.
 
     def _intern(self, encoder: bytes, entries: int) -> int:
         """Count new `entries` of an encoder digest and return its ID."""

@@ -5,10 +5,20 @@ import base64
 
 import pytest
 from edgecache import NoNodeAnswers, Overloaded, Refused
-from edgecache.protocol.http import DELEGATE_HEADER, PATIENCE_HEADER
+from edgecache.node.lookup import delegation
+from edgecache.protocol.http import (
+    DELEGATE_HEADER,
+    HAS_IMAGE_HEADER,
+    IMAGE_BYTES_HEADER,
+    NAMESPACE_HEADER,
+    PATIENCE_HEADER,
+)
 
 from tests.client.video.films import CORRIDOR, film
 from tests.cluster import wait_until
+from tests.fakes import FakeTier
+from tests.node.lookup.helpers import KEY, PAYLOAD, tier_with
+from tests.spies import watch
 
 MIB = 1024 * 1024
 
@@ -101,3 +111,55 @@ async def test_image_of_a_disconnected_caller_yields_its_turn_and_its_memory(nod
     node.encoder.gate.set()
     assert [response.status for response in await asyncio.gather(running, waiting)] == [200, 200]
     await wait_until(lambda: node.encoder.images[1:] == [later, left][: 1 + is_kept])
+
+
+async def test_large_image_is_refused_before_its_upload(node, connect, monkeypatch):
+    cache = await connect(node, timeout_s=30)
+    cached = image(b"cached", MIB)
+    await cache.encode(cached)
+    running = await occupy(node, cache.encode)
+    uploads = watch(monkeypatch, node.lookup, "get")
+    misses = node.stats.misses
+    with pytest.raises(Overloaded, match="The encoder is overloaded: an image would take") as raised:
+        await cache.encode(image(b"late", MIB))
+    assert (raised.value.status, raised.value.retry_after_s > 100) == (503, True)
+    assert (await cache.encode(cached)).source == "memory"
+    assert (uploads.call_count, node.stats.misses) == (0, misses + 1)
+    assert await cache.get(bytes(32)) is None
+    node.encoder.gate.set()
+    await running
+
+
+@pytest.mark.parametrize(("state", "status"), [("has it", 200), ("lacks it", 503), ("is silent", 404)])
+async def test_cloud_is_asked_only_before_a_refusal(cluster, serve, state, status):
+    cloud = tier_with(PAYLOAD) if state == "has it" else FakeTier()
+    cloud.is_known_missing = lambda key: state == "lacks it" and key in cloud.reads
+    node = await cluster.start(cloud=cloud)
+    client = await serve(node)
+    headers = {PATIENCE_HEADER: "400" if state == "is silent" else "30000", "Prefer": "wait=0"}
+    headers |= {HAS_IMAGE_HEADER: "true", IMAGE_BYTES_HEADER: str(MIB)}
+    assert (await client.get(f"/v1/features/{bytes(32).hex()}", headers=headers)).status == 404
+    assert not cloud.reads
+    running = await occupy(node, lambda data: client.post("/v1/features", data=data))
+    if state == "is silent":
+        cloud.gate.clear()
+    assert (await client.get(f"/v1/features/{KEY.digest.hex()}", headers=headers)).status == status
+    assert KEY.packed in cloud.reads
+    cloud.gate.set()
+    node.encoder.gate.set()
+    await running
+
+
+@pytest.mark.parametrize("value", ["0", "2MB", "1000000000"])
+async def test_invalid_image_size_is_rejected(client, value):
+    response = await client.get(f"/v1/features/{bytes(32).hex()}", headers={IMAGE_BYTES_HEADER: value})
+    assert response.status == 400
+    assert f"'{value}': expected an integer from 1 to 999999999" in (await response.json())["detail"]
+
+
+async def test_delegated_image_is_not_hashed_again(cluster, serve, monkeypatch):
+    node = await cluster.start(encoder=None)
+    await cluster.add_peer(node)
+    hashes = watch(monkeypatch, delegation, "digest_of")
+    response = await (await serve(node)).post("/v1/features", data=image(b"new"), headers={NAMESPACE_HEADER: "n" * 32})
+    assert (response.status, node.stats.delegated_out, hashes.call_count) == (200, 1, 0)

@@ -30,7 +30,7 @@ def start_store(directory: MemoryDirectory, capacity_bytes: int = 16 * MIB, **se
     store = DiskStore(
         lambda: directory,
         capacity_bytes,
-        threads=InlineExecutor(),
+        threads=settings.pop("threads", InlineExecutor()),
         entries_max=settings.pop("entries_max", 100_000),
         now=asyncio.get_running_loop().time,
         **settings,
