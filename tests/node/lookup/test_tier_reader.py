@@ -4,8 +4,7 @@ import asyncio
 
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.eviction.policy import NO_HINTS
-from edgecache.node.lookup.results import FoundFeatures
+from edgecache.node.lookup.results import FoundFeatures, LookupOptions
 from edgecache.node.lookup.tier_reader import DISK_OPEN_TIMEOUT_S, TierReader
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol.errors import EncoderUnavailable
@@ -26,9 +25,9 @@ async def test_race_with_the_disk_leaves_no_task_and_needs_none_once_the_disk_is
 
     store = new_store(MemoryStore(1 << 20, LRU()), disk=FakeTier())
     reader = TierReader(store, "node")
-    assert await reader.race_with_disk(encode(), KEY, -1.0, NO_HINTS) is asyncio.current_task()
+    assert await reader.race_with_disk(encode(), KEY, LookupOptions(None)) is asyncio.current_task()
     store.disk_gate.start_opening()
-    await reader.race_with_disk(encode(), KEY, -1.0, NO_HINTS)
+    await reader.race_with_disk(encode(), KEY, LookupOptions(None))
     await asyncio.sleep(0.001)
     assert len(asyncio.all_tasks()) == 1
 
@@ -57,7 +56,7 @@ async def test_delegated_encode_races_with_a_disk_that_is_opening(opens_s, is_st
         store.disk.tier.entries[KEY.packed] = bytes(PAYLOAD.data)
     store.disk_gate.start_opening()
     started, timer = loop.time(), loop.call_later(opens_s, store.disk_gate.open)
-    race = TierReader(store, "node").race_with_disk(encode(), KEY, -1.0, NO_HINTS)
+    race = TierReader(store, "node").race_with_disk(encode(), KEY, LookupOptions(None))
     (found,) = await asyncio.gather(race, return_exceptions=True)
     assert isinstance(found, EncoderUnavailable) if source is None else found.source is source
     assert loop.time() - started == pytest.approx(elapsed_s, abs=0.01)
