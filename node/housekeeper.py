@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .encoders.local import LocalEncoders
     from .encoders.manager import EncoderManager
     from .library.library import Library
-    from .lookup.lookup import Lookup
+    from .lookup.reencoder import Reencoder
     from .machine import Machine
     from .ordering.write_order import WriteOrder
     from .peers.replication.rebalancer import Rebalancer
@@ -57,7 +57,7 @@ class Housekeeper:
         fill_gate: FillGate,
         cloud: CloudWrites | None,
         library: Library,
-        lookup: Lookup,
+        reencoder: Reencoder,
         local_encoders: LocalEncoders,
         encoders: EncoderManager,
         invalidator: Invalidator,
@@ -80,7 +80,7 @@ class Housekeeper:
         self._fill_gate = fill_gate
         self._cloud = cloud
         self._library = library
-        self._lookup = lookup
+        self._reencoder = reencoder
         self._local_encoders = local_encoders
         self._encoders = encoders
         self._invalidator = invalidator
@@ -134,8 +134,8 @@ class Housekeeper:
         self._store.report_accesses()
         if self._invalidator.has_promotion_candidates():
             self._start_job(self._invalidator.promote_pending)
-        if self._lookup.has_pending_reencodes:
-            self._start_job(self._lookup.reencode_pending)
+        if self._reencoder.has_pending:
+            self._start_job(self._reencoder.encode_pending)
         if self._persistence.needs_save(now):
             self._start_job(self._persistence.save)
 

@@ -54,7 +54,7 @@ async def put_folder(cluster: Cluster, device: int, count: int, *, nbytes: int =
         found = await asyncio.wait_for(lookup.get(key, image, is_bulk=True), TIMEOUT_S)
         assert found.payload.key == key
         expected_s = (now() - began) * window.size / size
-        window.adapt(lookup.suggest_window(key.encoder.digest), timeout_share=expected_s / TIMEOUT_S)
+        window.adapt(lookup.misses.suggest_window(key.encoder.digest), timeout_share=expected_s / TIMEOUT_S)
 
     started_at = now()
     async for _ in window.map(put, range(count), lambda number: nbytes):

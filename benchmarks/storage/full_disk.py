@@ -110,7 +110,7 @@ class Cache:
             knows_encoders=lambda: True,
             stamp_of=lambda key: 0,
             may_be_held=lambda key: key in self.store,
-            is_file_label_held=lambda key: self.store.holds_file_label(key),
+            is_file_label_held=lambda key: self.store.files.holds_file_label(key),
         )
         self.store = new_store(memory, disk=disk, retention=retention)
         await warm_memory(self.store)
@@ -127,7 +127,7 @@ class Cache:
                 if is_labeled or is_file:
                     store.put(pack_record(features, FILE_LABELS if is_file else LABELS), is_new=True)
                 if is_file:
-                    store.protect(key.packed, is_new=True)
+                    store.files.protect(key.packed, is_new=True)
             if count % REQUESTS_PER_PAUSE == 0:
                 await asyncio.sleep(REQUESTS_PER_PAUSE / REQUESTS_PER_S)
             if count % REQUESTS_PER_S == 0:

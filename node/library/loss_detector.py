@@ -58,7 +58,7 @@ class LossDetector:
         self._locator = locator
         self._validity = validity
         self._suspects: dict[bytes, Loss] = {}
-        store.file_eviction_listeners.append(self._suspect)
+        store.files.eviction_listeners.append(self._suspect)
 
     @property
     def has_suspects(self) -> bool:
@@ -80,7 +80,7 @@ class LossDetector:
 
     def check_labels(self, keys: Sequence[bytes]) -> None:
         """Suspect the files among the stored label records `keys` whose features no key list has."""
-        for key in filter(self._store.holds_file_label, keys):
+        for key in filter(self._store.files.holds_file_label, keys):
             features = self._rules.labeled_key(key)
             if features is None or self._locator.is_listed(features) or not self._lost.is_sampled(features):
                 continue

@@ -56,7 +56,7 @@ class Requester(Enum):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request for the features of one key. `Lookup` sets the fields from `started` on."""
+    """A request for the features of one key. Its lookup sets the fields from `started` on."""
 
     key: FeatureKey
     options: LookupOptions

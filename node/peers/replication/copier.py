@@ -74,7 +74,7 @@ class Copier:
         """Return False if `node` has said that it has no room for `key`, or has refused its current value."""
         receiver = self.receivers[node]
         is_limited = receiver.is_full or receiver.is_full_of_files
-        if is_limited and not receiver.has_room(is_indexed=self._store.is_indexed(key)):
+        if is_limited and not receiver.has_room(is_indexed=self._store.files.is_indexed(key)):
             return False
         return not (receiver.refusals and receiver.refusals.forbids(key, self._stamp_of(key)))
 
@@ -85,7 +85,7 @@ class Copier:
     async def copy(self, node: NodeId, keys: list[bytes], may_continue: Callable[[], bool]) -> bool:
         """Send `node` those of `keys` that it lacks, indexed files first. Return False if that must be repeated."""
         receiver = self.receivers[node]
-        for is_indexed, part in split_indexed(keys, self._store.is_indexed):
+        for is_indexed, part in split_indexed(keys, self._store.files.is_indexed):
             if not receiver.has_room(is_indexed=is_indexed) or self._selector.peers.is_unreachable(node):
                 continue
             if not await self._copy_part(node, part, may_continue, is_indexed=is_indexed):

@@ -71,7 +71,7 @@ class Handover:
                     placed.update(batch)
                 else:
                     batch = [key for key in batch if key not in placed]
-                for is_indexed, part in split_indexed(batch, self._store.is_indexed):
+                for is_indexed, part in split_indexed(batch, self._store.files.is_indexed):
                     if self._unusable[is_indexed].issuperset(self._ring.nodes):
                         self._is_complete = False
                     else:

@@ -32,7 +32,9 @@ FILES = list(range(12))
 
 
 def select_protected(fleet, numbers):
-    return [n for n in numbers if any(node.store.is_protected(key_of(n).packed) for node in fleet.running_nodes())]
+    return [
+        n for n in numbers if any(node.store.files.is_protected(key_of(n).packed) for node in fleet.running_nodes())
+    ]
 
 
 async def label_as_an_earlier_release(node, numbers):
@@ -132,7 +134,7 @@ async def test_device_that_joins_under_camera_traffic_gets_its_files():
         keys = [key.packed for number in FILES for key in (key_of(number), record_key(key_of(number)))]
         assigned = [key for key in keys if newcomer.id in newcomer.ring().holders(key)]
         assert assigned
-        assert all(map(newcomer.store.is_protected, assigned))
+        assert all(map(newcomer.store.files.is_protected, assigned))
         assert (select_kept(fleet, FILES, 2), select_protected(fleet, frames)) == (FILES, [])
 
 
@@ -164,10 +166,10 @@ async def test_handover_displaces_frames_but_not_other_files():
         await index(fleet.cluster.nodes[0], range(100, 112))
         await asyncio.sleep(NOTICE_S)
         staying = fleet.cluster.nodes[1]
-        own = list(filter(staying.store.is_protected, staying.store.keys()))
+        own = list(filter(staying.store.files.is_protected, staying.store.keys()))
         await fleet.shut_down(0)
         await asyncio.sleep(2)
-        assert all(map(staying.store.is_protected, own))
+        assert all(map(staying.store.files.is_protected, own))
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -224,7 +226,9 @@ async def test_spare_copies_do_not_count_as_part_of_the_library():
         await asyncio.sleep(NOTICE_S)
         keys = [key_of(number).packed for number in FILES]
         replicas = [key for key in keys if node.id in node.ring().holders(key)]
-        assert list(filter(node.store.is_protected, keys)) == replicas != list(filter(node.store.is_on_disk, keys))
+        assert (
+            list(filter(node.store.files.is_protected, keys)) == replicas != list(filter(node.store.is_on_disk, keys))
+        )
 
 
 @in_virtual_time
@@ -235,7 +239,7 @@ async def test_image_stays_protected_while_it_has_another_file():
         await node.labels.add(features_of(0), label_of(1))
         await node.labels.remove(key_of(0), label_of(0), prune=True)
         await asyncio.sleep(NOTICE_S)
-        assert all(each.store.is_protected(key_of(0).packed) for each in fleet.cluster.nodes)
+        assert all(each.store.files.is_protected(key_of(0).packed) for each in fleet.cluster.nodes)
 
 
 @in_virtual_time

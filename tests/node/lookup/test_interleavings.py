@@ -193,7 +193,7 @@ async def test_query_image_that_becomes_searchable_does_not_replace_a_put_that_h
         node = await cluster.start()
         stamp = (await node.writes.put(NEW)).payload.stamp
         query = payloads.encode(features_of(IMAGE), QueryKey(KEY.digest, OWN)).with_stamp(stamp)
-        found = await node.lookup.make_searchable(FoundFeatures(query, Source.PEER, "peer"), LookupScope.ANY)
+        found = await node.lookup.queries.make_searchable(FoundFeatures(query, Source.PEER, "peer"), LookupScope.ANY)
         assert found.payload.is_searchable
         assert is_same(node.store.peek(KEY.packed), NEW)
 

@@ -193,7 +193,7 @@ async def test_lost_file_is_reported_without_failing_a_search_and_can_be_pruned(
 
     os.remove(FILES[0])
     assert "1 label pruned" in (await run(*SCAN, "old"))[2]
-    assert not node.store.holds_file_label(packed_record_key(FIRST + encoder.digest))
+    assert not node.store.files.holds_file_label(packed_record_key(FIRST + encoder.digest))
     assert await search() == FILES[1:]
 
 

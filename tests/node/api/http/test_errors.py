@@ -287,4 +287,6 @@ async def test_reasons_are_joined_without_a_stray_period(cluster):
     lookup = (await cluster.start()).lookup
     key = FeatureKey(bytes(32), EncoderIdentity.declared("model", "1"))
     with pytest.raises(EncoderUnavailable, match="check the token; no reachable member"):
-        await lookup._delegate(Request(key, LookupOptions(None)), b"image", EncoderUnavailable("check the token.", 1))
+        await lookup.misses._delegate(
+            Request(key, LookupOptions(None)), b"image", EncoderUnavailable("check the token.", 1)
+        )
