@@ -1,9 +1,18 @@
-"""Socket puts on a node without peers, which stamps a whole batch as one write."""
+"""Socket puts, batches and announced uploads on a node without peers."""
 
 import numpy as np
 import pytest
 from edgecache import Refused, SyncClient
+from edgecache.client.requests import GetManyRequest
+from edgecache.node.api.binary.client_api import ClientApi
+from edgecache.protocol import messages
+from edgecache.protocol.encode_errors import error_from_message
+from edgecache.protocol.errors import EncoderOverloaded
+from msgspec.structs import replace
 
+from tests.fakes import OWN
+from tests.node.api.http.test_overload import occupy
+from tests.spies import watch
 from tests.system.nodes import Nodes, until
 
 DIGESTS = [bytes([number]) * 32 for number in range(40)]
@@ -38,3 +47,31 @@ def test_batches_keep_their_order_with_other_writes(tmp_path) -> None:
                 cache.put(DIGESTS[0], np.ones(64))
     finally:
         nodes.kill_all()
+
+
+def test_ordinary_batch_from_the_disk_stays_on_the_socket(tmp_path, monkeypatch) -> None:
+    array = np.random.default_rng(0).standard_normal((257, 384), np.float32)
+    digests = [bytes([number]) * 32 for number in range(120)]
+    nodes = Nodes(tmp_path, is_forked=True)
+    try:
+        url = nodes.start("--no-encoder", "--no-mdns", "--memory", "1MiB", "--disk", "64MiB").url
+        with SyncClient(url, encoder="a", version=1) as cache:
+            cache.put_many(dict.fromkeys(digests, array), fill=True)
+            until(lambda: cache._runner.core.http.current_node.socket, "the socket is open")
+            over_http = watch(monkeypatch, GetManyRequest, "send_http")
+            assert (len(cache.get_many(digests[:64])), over_http.call_count) == (64, 0)
+            assert (len(cache.get_many(digests)), over_http.call_count) == (120, 1)
+    finally:
+        nodes.kill_all()
+
+
+async def test_miss_turns_into_a_refusal_only_if_it_announces_an_upload(node, connect) -> None:
+    running = await occupy(node, (await connect(node)).encode)
+    api = ClientApi(node.name, reads=node.reads, batches=node.batch_uploads, versions=node.versions, latest_stamp=int)
+    plain = messages.ClientLookup(DIGESTS[0], OWN.name, "", -1.0, no_wait=True)
+    announcing = replace(plain, upload=messages.AnnouncedUpload(1 << 20, 30_000, "door"))
+    assert isinstance(node.client_handler.respond("host", plain, is_admitted=True).message, messages.Missing)
+    assert node.client_handler.respond("host", announcing, is_admitted=True) is None
+    assert isinstance(error_from_message((await api.look_up(announcing, "host")).message), EncoderOverloaded)
+    node.encoder.gate.set()
+    await running
