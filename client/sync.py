@@ -365,10 +365,18 @@ class SyncClient:
         return self._runner.run_on_loop(self._runner.get_client().invalidate(encoder, version, now=now))
 
     def invalidation(
-        self, encoder: str, version: str | int | None = None, *, now: bool = False, known: bool = False
+        self,
+        encoder: str,
+        version: str | int | None = None,
+        *,
+        now: bool = False,
+        known: bool = False,
+        cancel: bool = False,
     ) -> dict[str, Any]:
         """Make `version` current and return the node's full response. See `Client.invalidation`."""
-        return self._runner.run_on_loop(self._runner.get_client().invalidation(encoder, version, now=now, known=known))
+        return self._runner.run_on_loop(
+            self._runner.get_client().invalidation(encoder, version, now=now, known=known, cancel=cancel)
+        )
 
     def clear(self, encoder: str, version: str | int | None = None, *, known: bool = False) -> int:
         """Delete the features of `encoder`, or of one version, and count the copies dropped. See `Client.clear`."""

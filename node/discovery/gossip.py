@@ -57,6 +57,8 @@ class MergeResult:
     """Names of encoders with a new current version."""
     pending: list[str] = field(default_factory=list)
     """Names of encoders with a new pending version."""
+    has_new_verdicts: bool = False
+    """Whether a fingerprint has been refused or accepted."""
     id_conflicts: list[PeerCandidate] = field(default_factory=list)
     """Addresses at which another node may be using this node's ID."""
     is_full_state: bool = False
@@ -112,6 +114,11 @@ class Gossip:
                 first_half = xxhash.xxh3_64_digest(
                     first_half + b"\0".join(_version_bytes(name, version) for name, version in pending.items())
                 )
+            # A member of 0.7.0 lacks these. In this half, the lasting difference causes no syncs of tombstones.
+            verdicts = self._versions.table.fingerprints.records()
+            canceled = [_version_bytes(name, version) for name, version in self._versions.table.canceled().items()]
+            if verdicts or canceled:
+                first_half = xxhash.xxh3_64_digest(first_half + msgspec.msgpack.encode((verdicts, canceled)))
             self._digest_inputs, self._cached_digest = inputs, first_half + self._hash_versions(inputs[2] ^ inputs[3])
         return self._cached_digest
 
@@ -156,7 +163,9 @@ class Gossip:
             remote_keys = {_state_key(member) for member in remote_state.members}
             me = self._membership.me  # Always included, because only a `State` with members counts as a full state.
             members = [member for member in members if member.id == me or _state_key(member) not in remote_keys]
-        state = messages.State(members, encoders, self.current_versions(), self.pending_versions(), 0, self._absences())
+        state = msgspec.structs.replace(
+            self.invalidations(), members=members, encoders=encoders, absences=self._absences()
+        )
         if len(messages.encode(state)) <= HEAD_BYTES_MAX:
             return state
         state = msgspec.structs.replace(state, members=[])
@@ -175,13 +184,18 @@ class Gossip:
         pages = self._versions.registry.pages()[1:]
         return [messages.State([], list(map(self.describe_encoder, page)), []) for page in pages]
 
-    def current_versions(self) -> list[messages.CurrentVersion]:
-        """Return the current encoder versions in wire format, for example to broadcast after an invalidation."""
-        return _to_version_messages(self._versions.table.current())
-
-    def pending_versions(self) -> list[messages.CurrentVersion]:
-        """Return the pending encoder versions in wire format."""
-        return _to_version_messages(self._versions.table.pending())
+    def invalidations(self, request: int = 0) -> messages.State:
+        """Return a message with all that invalidations have decided. `request` is the ID of the one to announce."""
+        table = self._versions.table
+        return messages.State(
+            members=[],
+            encoders=[],
+            current=_to_version_messages(table.current()),
+            pending=_to_version_messages(table.pending()),
+            request=request,
+            verdicts=table.fingerprints.records(),
+            canceled=_to_version_messages(table.canceled()),
+        )
 
     def describe_encoder(self, identity: EncoderIdentity) -> messages.Encoder:
         """Return the wire representation of an encoder, including its feature dimension."""
@@ -278,6 +292,12 @@ class Gossip:
         result = MergeResult(absences=state.absences)
         for encoder in state.encoders:
             self._merge_encoder(encoder)
+        try:
+            for entry in state.canceled:
+                self._versions.table.cancel(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by))
+            result.has_new_verdicts = self._versions.table.fingerprints.merge_records(state.verdicts)
+        except InvalidValue as error:
+            raise RemoteProtocolError(f"state: {error}") from None
         for entry in state.current:
             self._merge_current(entry.encoder, VersionRecord(entry.counter, entry.version, entry.by), result)
         for entry in state.pending:

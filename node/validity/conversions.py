@@ -42,6 +42,9 @@ class ConversionTable:
     def __len__(self) -> int:
         return len(self._all)
 
+    def source_encoders(self) -> list[EncoderIdentity]:
+        return [conversion.source for conversion in self._all]
+
     def can_convert(self, old: EncoderIdentity, is_current: Callable[[EncoderIdentity], bool]) -> bool:
         """Return whether features of the outdated encoder `old` can be converted to a current one."""
         return any(conversion.source == old and is_current(conversion.target) for conversion in self._all)

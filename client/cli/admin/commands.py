@@ -23,6 +23,7 @@ from ....protocol.problems import ProblemCode
 from ...environment import load_credentials
 from ...errors import NoNodeAnswers, Refused
 from ...transports.urls import normalize_url
+from ..support import invalidations
 from ..support.absent_members import warn_of_absent_members
 from ..support.formatting import (
     NO_NODE,
@@ -35,7 +36,6 @@ from ..support.formatting import (
     format_status,
 )
 from ..support.other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
-from ..support.remedies import reword
 from ..support.terminal import say
 from . import top as client_top
 from .keyboard import capture_keys
@@ -51,21 +51,27 @@ TOP_INTERVAL_MIN_S, TOP_INTERVAL_MAX_S = 0.1, 3600.0
 
 async def invalidate(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache invalidate`: make an encoder version current, immediately or once a node runs it."""
-    invalidation = partial(cache.invalidation, arguments.encoder, arguments.version, now=arguments.now)
+    invalidation = partial(
+        cache.invalidation, arguments.encoder, arguments.version, now=arguments.now, cancel=arguments.cancel
+    )
     try:
         response = await invalidation(known=not arguments.new)
     except Refused as refusal:
         if refusal.code is not ProblemCode.UNKNOWN_FIELD or refusal.parameter != "known":
             raise
         response = await invalidation()  # Older releases reject the `known` field.
-    message = (
-        f"{arguments.encoder}: deleted {response['forgotten']} outdated feature(s) from this node and notified peers"
-    )
-    _print_result(arguments, response, escape_controls(reword(str(response.get("detail", message)))))
+    if arguments.json:
+        echo(json.dumps(response))
+    else:
+        invalidations.print_outcome(arguments.encoder, response, is_cancellation=arguments.cancel)
+    invalidations.print_warning(response)
+    if response.get("ineffective"):
+        return NOT_FOUND
     with suppress(EdgeCacheError):  # The invalidation has succeeded either way.
         warn_of_absent_members(cluster := await cache.cluster())
-        if response.get("current", True) and await has_cloud(cache):  # Until then, the other versions are in use.
-            explain_invalidation(arguments.encoder, arguments.version, cluster.get("encoders", ()))
+        has_deleted = response.get("current", True) and not arguments.cancel
+        if has_deleted and await has_cloud(cache):
+            explain_invalidation(arguments.encoder, response.get("version", ""), cluster.get("encoders", ()))
     return SUCCESS
 
 

@@ -13,6 +13,7 @@ from ....common.columns import format_columns, line_width
 from ....common.escaping import escape_controls
 from ....common.private_node import DISK_VARIABLE
 from ....protocol.keys import format_digest
+from .invalidations import format_invalidations
 from .terminal import format_table, hide_internal_names, is_terminal, say
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def format_status(
             node.get("replicas"), (fleet or {}).get("by_encoder", []), is_alone=sum(states.values()) == 1
         ),
         *_format_encoder(node),
-        *_format_current_versions(cluster.get("current", {})),
+        *format_invalidations(cluster),
         *_format_gains(stats, is_alone=sum(states.values()) == 1),
         *_format_room(room or _infer_room(stats, node), node, is_alone=sum(states.values()) == 1),
         _format_releases(cluster),
@@ -289,11 +290,6 @@ def _format_encoder(node: Mapping[str, Any]) -> list[str]:
         if warning := status.get("warning"):
             lines.append(escape_controls(f"          {warning}"))
     return lines
-
-
-def _format_current_versions(current: Mapping[str, str]) -> list[str]:
-    """Return a line for each invalidated encoder, since it refuses every version but one."""
-    return [escape_controls(f"versions  {name}: only {version} is accepted") for name, version in current.items()]
 
 
 def _format_usage(tier: Mapping[str, Any], features: int) -> str:

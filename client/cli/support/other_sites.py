@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from ....common.escaping import echo, escape_controls
+from ....protocol.commands import format_command
 from ....protocol.errors import EdgeCacheError
 from ....protocol.keys import without_fingerprint
 from .terminal import say
@@ -43,4 +43,4 @@ def explain_invalidation(name: str, version: str, known: Iterable[str]) -> None:
     versions = {without_fingerprint(each.partition("@")[2]) for each in known if each.startswith(f"{name}@")}
     say("Other versions stay in the cloud, where other sites may use them. To delete one for every site:", sys.stderr)
     for old in sorted(versions - {current}) or ["VERSION"]:
-        echo(escape_controls(shlex.join(["edgecache", "clear", "--encoder", name, "--version", old])), file=sys.stderr)
+        echo(escape_controls(format_command("clear", name, "--version", old)), file=sys.stderr)

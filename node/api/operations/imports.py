@@ -54,7 +54,7 @@ class Imports:
         await self._selector.wait_for_own_encoder(encoder.name, encoder.version)
         await self._selector.wait_for_initial_sync()  # Members may know of deletes and invalidations.
         await self._persistence.wait_for_backlog()
-        self._versions.table.check_current(encoder.name, encoder.version)
+        self._versions.table.check_identity(encoder)
         for payload in features:
             check_shape(payload, encoder, self._versions)
         warning = await self._encoders.announce(encoder, features[0].dim)

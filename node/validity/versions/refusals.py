@@ -2,22 +2,36 @@
 
 from __future__ import annotations
 
-import shlex
-
 from ....common.bounded_dict import BoundedDict
+from ....protocol.commands import format_command
 from ....protocol.function_encoders import function_version_of
-from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, EncoderIdentity
+from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, FINGERPRINT_DIGITS_MIN, EncoderIdentity, without_fingerprint
 
 # A program may run only now and then, and its owner looks at the node some time after it has failed.
 REMEMBER_S = 3600.0
 REFUSALS_MAX = 4
 
 
+def spell(identity: EncoderIdentity) -> str:
+    """Return the VERSION~FINGERPRINT that selects `identity`."""
+    return identity.version_with(FINGERPRINT_DIGITS_MIN)
+
+
+def explain_refused_weights(refused: EncoderIdentity, accepted: str) -> tuple[str, str]:
+    """Return why the fingerprint of `refused` is refused, and how to move on."""
+    command = format_command("invalidate", refused.name, "--version", spell(refused))
+    return (
+        f"{refused.name}: the weights of {spell(refused)} have been invalidated, and {accepted} is current",
+        "Restart the node or program that uses them with the new model. To go back to them instead, which deletes "
+        f"the newer entries, run: {command}",
+    )
+
+
 def explain_refusal(name: str, version: str, current: str) -> tuple[str, str]:
     """Return why `version` of `name` is refused, and how to move on."""
     if len(version) <= ENCODER_VERSION_CHARS_MAX:
         version = function_version_of(EncoderIdentity.declared(name, version)) or version
-    command = shlex.join(["edgecache", "invalidate", "--encoder", name, "--version", version])
+    command = format_command("invalidate", name, "--version", without_fingerprint(version))
     return (
         f"{name}: requested version {version}, but {current} is current",
         f"An invalidation accepts only one version. If {version} is the older one, update the program or node that "

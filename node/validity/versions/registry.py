@@ -14,7 +14,7 @@ from ....protocol.errors import InvalidValue
 from ....protocol.function_encoders import function_version_of
 from ....protocol.keys import DIGEST_BYTES, FINGERPRINT_DIGITS_MIN, UNNAMED, EncoderIdentity
 from ....protocol.links import is_pseudo_encoder
-from ....protocol.messages import ENCODERS_MAX, HOLDS, RUNS, RUNS_SECONDARY, DimensionRecord
+from ....protocol.messages import CONVERTS, ENCODERS_MAX, HOLDS, RUNS, RUNS_SECONDARY, DimensionRecord
 from ....protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import RUN_WEIGHT, UNKNOWN, FeatureDimensions
@@ -71,6 +71,7 @@ class EncoderRegistry:
         self._own_shape: tuple[int, int] | None = None
         self._secondary: Mapping[EncoderIdentity, tuple[int, int]] = {}
         self._local_shapes: dict[bytes, tuple[int, int] | None] = {}  # By digest.
+        self._conversion_sources: frozenset[bytes] = frozenset()
         self._ever_secondary: set[bytes] = set()  # A subset of `_known`.
         self._revision = revision
         self._count_entries = count_entries
@@ -178,6 +179,8 @@ class EncoderRegistry:
         self._record_running(identity)
         if self._dimensions.is_retired(digest):
             if not self.usage_flags(digest):
+                if not identity.is_declared and len(self._known) < IDENTITIES_MAX:
+                    self._known[digest] = identity  # A device that is off may have it, so an invalidation needs it.
                 return
             self._dimensions.record_dimension(
                 digest, before.dim, self._count_entries(digest)
@@ -238,6 +241,13 @@ class EncoderRegistry:
         if encoder in self._local_shapes:
             runs = RUNS if self.own is not None and self.own.digest == encoder else RUNS_SECONDARY | HOLDS
         return runs | (HOLDS if self._count_entries(encoder) else 0)
+
+    def set_conversion_sources(self, sources: Collection[EncoderIdentity]) -> None:
+        self._conversion_sources = frozenset(source.digest for source in sources)
+
+    def survey_flags(self, encoder: bytes) -> int:
+        """Return `usage_flags`, and whether this node converts the encoder's features, which alone is no use of it."""
+        return self.usage_flags(encoder) | (CONVERTS if encoder in self._conversion_sources else 0)
 
     def set_usage(
         self, running: Collection[bytes], stored: Collection[bytes], defaults: Collection[bytes] | None = None

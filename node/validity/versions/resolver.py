@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from ....protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
-from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity
+from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity, without_fingerprint
 from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
 from .registry import EncoderRegistry
 from .version_table import VersionTable
@@ -36,35 +36,58 @@ class EncoderResolver:
             UnknownEncoder: If no encoder matches.
             StaleVersion: If a different version is current.
         """
+        return self._choose(self._find_candidates(name, version, declare))
+
+    def _find_candidates(self, name: str | None, version: str | None, declare: bool) -> list[EncoderIdentity]:
+        """Return the accepted identities that a request may mean. There is at least one, and they share a name."""
         if name is None and declare:
-            return self._declare_unnamed(version)
+            return [self._declare_unnamed(version)]
         if name is None:
             name = self._registry.own.name if self._registry.own is not None else self._default_name()
         if version is None:
-            return self._resolve_name(name, declare)
-        matches = self._registry.find(name, version)
+            return self._find_by_name(name, declare)
+        if declare or not self._may_be_new_weights(name, version):
+            self._table.check_current(name, version, is_write=declare)
+        matches = list(filter(self._table.is_current, self._registry.find(name, version)))
         if matches and matches[0].version != version:  # `version` has a fingerprint suffix.
-            self._table.check_current(name, matches[0].version, is_write=declare)
-            return self._choose(matches)
-        self._table.check_current(name, version, is_write=declare)
-        running = None
-        for own in self._registry.local:
-            if own.name == name:
-                if own.version == version:
-                    return own
-                running = running or own.version
+            return matches
+        if (own := self._find_local(name, version, declare)) is not None:
+            return [own]
+        running = next((own.version for own in self._registry.local if own.name == name), None)
         if running is not None and self._table.current_version(name) is None and (declare or not matches):
             raise StaleVersion(
                 f"{name}: requested version {version}, but {running} is current. This node runs that version, so use "
                 "it, choose another name, or restart the node with the other version"
             )
         if matches:
-            return self._choose(matches)
+            return matches
         if declare:
-            return EncoderIdentity.declared(name, version)
+            return [EncoderIdentity.declared(name, version)]
         raise UnknownEncoder(
             f"{name}@{version}: this node does not know this encoder{self._table.known_encoders_hint(name)}"
         )
+
+    def _may_be_new_weights(self, name: str, version: str) -> bool:
+        """Return whether `version` is the current one with an unknown fingerprint, which the cloud may still have."""
+        if "~" not in version or self._table.find_by_fingerprint(name, version):
+            return False
+        return without_fingerprint(version) == self._table.current_version(name)
+
+    def _find_local(self, name: str, version: str | None, declare: bool) -> EncoderIdentity | None:
+        """Return the first accepted encoder of this node that matches.
+
+        Raises `StaleVersion` for a put if only refused ones match. The features may come from this device's old
+        weights, so they must not be stored as those of the new ones.
+        """
+        refused = None
+        for own in self._registry.local:
+            if own.name == name and version in (None, own.version):
+                if self._table.is_current(own):
+                    return own
+                refused = own
+        if declare and refused is not None:
+            self._table.check_identity(refused, is_write=True)
+        return None
 
     def suggest_names(self, name: str) -> list[str]:
         """Return known encoder names similar to a mistyped `name`, or nothing if it has ever been invalidated."""
@@ -144,23 +167,23 @@ class EncoderResolver:
         problem = f"encoder: missing, and no node reports a default among {names}: add encoder=NAME"
         raise AmbiguousEncoder(problem, known) if registry.in_use is None else UnknownEncoder(problem)
 
-    def _resolve_name(self, name: str, declare: bool) -> EncoderIdentity:
-        """Resolve `name` without a version, preferring the current version and the local encoders.
+    def _find_by_name(self, name: str, declare: bool) -> list[EncoderIdentity]:
+        """Return the candidates for `name` without a version, preferring the current version and the local encoders.
 
         If nothing matches, return a user-declared identity if `declare` is set, and raise `UnknownEncoder` otherwise.
         """
         current = self._table.current_version(name)
-        for own in self._registry.local:
-            if own.name == name and current in (None, own.version):
-                return own
+        if (own := self._find_local(name, current, declare)) is not None:
+            return [own]
         known = [known for known in self._registry.known() if known.name == name and self._table.is_current(known)]
         known = [each for each in known if holds_image_results(each)] or [e for e in known if not holds_calls(e)]
         if known:
-            return self._choose(known)
+            return known
         if declare:
-            return EncoderIdentity.declared(name, current or VERSION_USUAL)
+            return [EncoderIdentity.declared(name, current or VERSION_USUAL)]
         if current is None:
             raise UnknownEncoder(f"{name}: this node does not know this encoder{self._table.known_encoders_hint(name)}")
+        current = self._table.describe_current(name)
         raise UnknownEncoder(f"{name}: version {current} is current, and this node knows no encoder with that version")
 
     def _choose(self, candidates: Sequence[EncoderIdentity]) -> EncoderIdentity:

@@ -1,12 +1,13 @@
 """Persists invalidations, which must outlive the process because the features on disk do.
 
-Two files next to the main one store the feature dimensions set by puts and the pending versions.
+Files next to the main one store the feature dimensions set by puts, the pending and the canceled versions, and the
+verdicts on fingerprints. An older release leaves alone the files that it does not know.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -14,13 +15,16 @@ import msgspec
 
 from ....common.files import SmallFileWriter, load_small_file
 from ....protocol.errors import InvalidValue
-from ....protocol.messages import DimensionRecord
+from ....protocol.messages import DimensionRecord, VersionVerdicts
 from .version_table import VersionRecord
 from .versions import Versions
 
 FILE_BYTES_MAX = 64 * 1024
 DIMENSIONS_FILE = "lengths.json"
 PENDING_FILE = "coming.json"
+CANCELED_FILE = "canceled.json"
+VERDICTS_FILE = "fingerprints.json"
+VERDICTS_FILE_BYTES_MAX = 256 * 1024  # A full table with the longest names fits.
 
 _Digest = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 _KeyT = TypeVar("_KeyT")
@@ -43,6 +47,8 @@ class VersionStore:
         self._path = path
         self._saved: dict[str, VersionRecord] = {}
         self._saved_pending: dict[str, VersionRecord] = {}
+        self._saved_canceled: dict[str, VersionRecord] = {}
+        self._saved_verdicts: list[VersionVerdicts] = []
         self._saved_dimensions: dict[bytes, DimensionRecord] = {}
         self._saved_changes = 0  # The value of `Revision.changes` at the last save.
         self._files = SmallFileWriter("invalidations")
@@ -50,22 +56,29 @@ class VersionStore:
             return
         self._saved = _read_versions(path)
         self._saved_pending = _read_versions(path.with_name(PENDING_FILE))
+        self._saved_canceled = _read_versions(path.with_name(CANCELED_FILE))
+        decode = msgspec.json.Decoder(list[VersionVerdicts]).decode
+        self._saved_verdicts = load_small_file(path.with_name(VERDICTS_FILE), VERDICTS_FILE_BYTES_MAX, decode) or []
         dimensions = _read(path.with_name(DIMENSIONS_FILE), dict[_Digest, DimensionRecord])
         self._saved_dimensions = {bytes.fromhex(encoder): record for encoder, record in dimensions.items()}
 
     def restore(self, versions: Versions) -> None:
         """Merge the saved state into `versions`, logging and skipping invalid entries."""
         for name, current in self._saved.items():
-            try:
-                versions.table.merge_current(name, current)
-            except InvalidValue as error:
-                _log.warning("%s: %s", self._path, error)
+            self._restore_entry(versions.table.merge_current, name, current)
         for name, pending in self._saved_pending.items():
-            try:
-                versions.table.merge_pending(name, pending)
-            except InvalidValue as error:
-                _log.warning("%s: %s", self._path, error)
+            self._restore_entry(versions.table.merge_pending, name, pending)
+        for name, canceled in self._saved_canceled.items():
+            self._restore_entry(versions.table.cancel, name, canceled)
+        for record in self._saved_verdicts:
+            self._restore_entry(versions.table.fingerprints.merge_records, [record])
         versions.registry.restore_dimensions(self._saved_dimensions)
+
+    def _restore_entry(self, merge: Callable[..., object], *entry: object) -> None:
+        try:
+            merge(*entry)
+        except InvalidValue as error:
+            _log.warning("%s: %s", self._path, error)
 
     def needs_save(self, versions: Versions) -> bool:
         """Return whether `versions` has changed since the last save and a write is due."""
@@ -82,6 +95,16 @@ class VersionStore:
                 dict(versions.registry.persistent_dimensions()),
             )
             pending = versions.table.pending()
+            canceled = versions.table.canceled()
+            verdicts = versions.table.fingerprints.records()
+            if verdicts != self._saved_verdicts:
+                if not await self._replace(self._path.with_name(VERDICTS_FILE), verdicts):
+                    return False
+                self._saved_verdicts = verdicts
+            if canceled != self._saved_canceled:
+                if not await self._replace(self._path.with_name(CANCELED_FILE), _to_saved_versions(canceled)):
+                    return False
+                self._saved_canceled = canceled
             if current != self._saved:
                 if not await self._replace(self._path, _to_saved_versions(current)):
                     return False

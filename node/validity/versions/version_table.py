@@ -5,7 +5,10 @@ Lamport timestamp (Lamport, "Time, Clocks, and the Ordering of Events", CACM 197
 invalidation regardless of delivery order and wall clocks.
 
 A version that no node runs yet is *pending*. It becomes current, with its original timestamp, when the first node runs
-it. Until then the running version is still served, so a mistyped version does no harm.
+it. Until then the running version is still served, so a mistyped version does no harm. A canceled one is remembered,
+so that gossip cannot bring it back.
+
+Retrained weights often keep their version. `fingerprints.py` tracks which fingerprints of a version are refused.
 """
 
 from __future__ import annotations
@@ -16,12 +19,11 @@ from dataclasses import dataclass, field
 from ....protocol.errors import InvalidValue
 from ....protocol.function_encoders import belongs_to_version
 from ....protocol.keys import EncoderIdentity, without_fingerprint
-from ....protocol.messages import ENCODERS_MAX
+from ....protocol.messages import COUNTER_MAX, ENCODERS_MAX
 from .errors import StaleVersion, UnknownEncoder, format_names
-from .refusals import RefusalLog, explain_refusal
+from .fingerprints import FingerprintTable, Verdict
+from .refusals import RefusalLog, explain_refusal, explain_refused_weights, spell
 from .registry import EncoderRegistry, Revision
-
-COUNTER_MAX = 2**53
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -34,59 +36,108 @@ class VersionRecord:
     """The user that requested it, for the log."""
 
 
-@dataclass(frozen=True, slots=True)
-class InvalidationResult:
-    """The effect of a user's invalidation on the node that received it."""
-
-    version: str
-    is_current: bool
-    """False while no node runs that version."""
-    dropped: int = 0
-    """The number of entries that this node dropped."""
-    still_serving: Mapping[str, int] = field(default_factory=dict)
-    """While the version is pending, the local entry count of each encoder that is still served."""
-
-
 class VersionTable:
     """Records the current and the pending version of each encoder name."""
 
     def __init__(self, revision: Revision, registry: EncoderRegistry) -> None:
         self.refusals = RefusalLog()
+        self.fingerprints = FingerprintTable(revision)
         self._revision = revision
         self._registry = registry
         self._current: dict[str, VersionRecord] = {}
         self._pending: dict[str, VersionRecord] = {}
+        self._canceled: dict[str, VersionRecord] = {}
 
     def current_version(self, name: str) -> str | None:
         """Return the current version of `name`, or None if it has never been invalidated."""
         return self._current[name].version if name in self._current else None
 
     def check_current(self, name: str, version: str, *, is_write: bool = False) -> None:
-        """Raise `StaleVersion` if an invalidation has made another version of `name` current.
+        """Raise `StaleVersion` if an invalidation refuses `version` of `name`, which may have a fingerprint suffix.
 
         With `is_write`, the refusal is also remembered, because that client's work is being lost.
         """
-        current = self._current.get(name)
-        if current is not None and not belongs_to_version(name, version, current.version):
+        if (explanation := self._explain(name, version)) is not None:
             if is_write:
                 self.refusals.record(name, version)
-            raise StaleVersion(". ".join(explain_refusal(name, version, current.version)))
+            raise StaleVersion(". ".join(explanation))
+
+    def check_identity(self, identity: EncoderIdentity, *, is_write: bool = False) -> None:
+        """Do what `check_current` does, for an identity."""
+        if not self.is_current(identity):
+            self.check_current(identity.name, self._version_of(identity), is_write=is_write)
+
+    def _version_of(self, identity: EncoderIdentity) -> str:
+        return spell(identity) if self.fingerprints.is_refused(identity) else self._registry.version_of(identity)
+
+    def _explain(self, name: str, version: str) -> tuple[str, str] | None:
+        """Return the reason and remedy if `version` of `name` is refused."""
+        selected = self.find_by_fingerprint(name, version)
+        if selected and all(map(self.fingerprints.is_refused, selected)):
+            return explain_refused_weights(selected[0], self.describe_current(name))
+        current = self.current_version(name)
+        if current is None or belongs_to_version(name, selected[0].version if selected else version, current):
+            return None
+        if without_fingerprint(version) == current:
+            return f"{name}@{version}: this node does not know these weights", f"Use {self.describe_current(name)}"
+        return explain_refusal(name, version, self.describe_current(name))
+
+    def describe_current(self, name: str) -> str:
+        """Return the current version of `name`, with its fingerprint if an invalidation has selected one."""
+        for identity in self.fingerprints.identities(name):
+            if self.is_current(identity):
+                return spell(identity)
+        return self.current_version(name) or "another fingerprint"
 
     def explain_refusals(self) -> list[tuple[str, str]]:
         """Return the reason and remedy for each version that is still refused, of local encoders and recent writes."""
         running = {own.name for own in self._registry.local if self.is_current(own)}
-        versions = {own.name: own.version for own in self._registry.local if own.name not in running}
-        explanations = []
-        for name, version in (self.refusals.versions() | versions).items():
-            current = self.current_version(name)
-            if current is not None and not belongs_to_version(name, version, current):
-                explanations.append(explain_refusal(name, version, current))
-        return explanations
+        versions = {own.name: self._version_of(own) for own in self._registry.local if own.name not in running}
+        explanations = (self._explain(name, version) for name, version in (self.refusals.versions() | versions).items())
+        return list(filter(None, explanations))
 
     def is_current(self, identity: EncoderIdentity) -> bool:
-        """Return whether `identity` has the current version, or its name has never been invalidated."""
+        """Return whether no invalidation refuses the version or the fingerprint of `identity`."""
+        if self.fingerprints.is_refused(identity):
+            return False
         current = self._current.get(identity.name)
         return current is None or belongs_to_version(identity.name, identity.version, current.version)
+
+    def find_by_fingerprint(self, name: str, version: str) -> list[EncoderIdentity]:
+        """Return the identities that the suffix of `version` selects, including retired ones that have a verdict."""
+        if "~" not in version:
+            return []
+        matches = [each for each in self._registry.find(name, version) if each.version != version]
+        return matches or [each for each in self.fingerprints.identities(name) if each.is_spelled(version)]
+
+    def list_identities(self, name: str, version: str) -> list[EncoderIdentity]:
+        """Return every identity of a plain `version` that this node remembers, including the retired ones."""
+        identities = dict.fromkeys([*self.fingerprints.identities(name), *self._registry.all_identities()])
+        return [each for each in identities if (each.name, each.version) == (name, version)]
+
+    def list_refused(self, name: str) -> list[EncoderIdentity]:
+        """Return the refused identities of the current version of `name`, the latest first."""
+        refused = filter(self.fingerprints.is_refused, self.fingerprints.identities(name))
+        return [each for each in refused if each.version == self.current_version(name)]
+
+    def list_versions(self, name: str) -> set[str]:
+        """Return the versions of `name` that are known, current or pending."""
+        known = {each.version for each in self._registry.known() if each.name == name}
+        return known | {table[name].version for table in (self._current, self._pending) if name in table}
+
+    def accept(self, identity: EncoderIdentity, counter: int) -> None:
+        """Accept the fingerprint of `identity`, as the invalidation with the timestamp `counter` has asked."""
+        self.fingerprints.merge({identity: Verdict(counter, is_refused=False)})
+
+    def accept_only(self, selected: EncoderIdentity, counter: int) -> None:
+        """Accept `selected`, and refuse the other fingerprints that its version has had so far."""
+        in_use = self._registry.known()
+        verdicts = {selected: Verdict(counter, is_refused=False)}
+        for other in self.list_identities(selected.name, selected.version):
+            # The refusal of retired weights keeps its age, so that a full table forgets the oldest weights.
+            if other != selected and (other in in_use or not self.fingerprints.is_refused(other)):
+                verdicts[other] = Verdict(counter, is_refused=True)
+        self.fingerprints.merge(verdicts)
 
     def check_change(self, name: str, version: str, *, is_pending: bool) -> None:
         """Check that `version` of `name` can become current or pending.
@@ -96,7 +147,8 @@ class VersionTable:
             InvalidValue: If `ENCODERS_MAX` other names have a current version. Members would reject one more.
         """
         EncoderIdentity.declared(name, version)  # Validates the syntax.
-        if not self._registry.find(name, version) and self._registry.find(name, without_fingerprint(version)):
+        plain = without_fingerprint(version)
+        if plain != version and not self._registry.find(name, version) and self.list_identities(name, plain):
             raise UnknownEncoder(
                 f"{name}@{version}: this node does not know this encoder{self.known_encoders_hint(name)}"
             )
@@ -113,7 +165,8 @@ class VersionTable:
         self._revision.record_shared_change()
 
     def highest_counter(self) -> int:
-        return max((record.counter for record in (*self._current.values(), *self._pending.values())), default=0)
+        records = *self._current.values(), *self._pending.values(), *self._canceled.values()
+        return max([self.fingerprints.highest_counter(), *(record.counter for record in records)])
 
     def _next_record(self, version: str, by: str, counter: int) -> VersionRecord:
         """Create a record whose Lamport timestamp follows all known ones. Members reject one above `COUNTER_MAX`."""
@@ -156,7 +209,19 @@ class VersionTable:
         """Merge a peer's pending version and return whether it was new. Raises `InvalidValue` if it is malformed."""
         current = self._current.get(name)
         is_superseded = current is not None and current.counter >= pending.counter
-        return not is_superseded and self._merge(self._pending, name, pending)
+        is_canceled = name in self._canceled and self._canceled[name] >= pending
+        return not is_superseded and not is_canceled and self._merge(self._pending, name, pending)
+
+    def cancel(self, name: str, pending: VersionRecord) -> None:
+        """Cancel `pending` and every earlier pending version of `name`. Raises `InvalidValue` if it is malformed."""
+        self._merge(self._canceled, name, pending)
+        if name in self._pending and self._pending[name] <= pending:
+            del self._pending[name]
+            self._revision.record_shared_change()
+
+    def canceled(self) -> dict[str, VersionRecord]:
+        """Return the latest canceled version of each name that has one."""
+        return dict(sorted(self._canceled.items()))
 
     def promote(self, name: str) -> None:
         """Make the pending version of `name` current. Raises `KeyError` if there is none."""
