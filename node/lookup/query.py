@@ -67,6 +67,8 @@ class FeatureQuery:
     """The size of the image that the client uploads after a miss, if it would rather be refused before that."""
     caller: str = ""
     """Tells the callers at one address apart."""
+    is_write: bool = False
+    """Whether the request changes what it looks up, so that the node must not pick one of several encoders for it."""
 
     @property
     def has_timeout(self) -> bool:

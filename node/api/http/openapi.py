@@ -170,7 +170,7 @@ def document() -> _Json:
                         "required": True,
                         "content": {"application/json": {"schema": _ref(api.Inputs)}},
                     },
-                    "responses": _ok_json("The vectors", _ref(api.Embeddings))
+                    "responses": _ok_json("The vectors, whose encoder EdgeCache-Encoder names", _ref(api.Embeddings))
                     | _openai_errors((400, 401, 403, 404, 409, 413, 415, 429, 503, 504)),
                 }
             },
@@ -184,7 +184,7 @@ def document() -> _Json:
             ) | {"parameters": [{"name": "model", "in": "path", "required": True, "schema": {"type": "string"}}]},
             "/v1/invalidations": {
                 "post": _operation(
-                    "invalidate", "Make a version current, clear an encoder, or delete images",
+                    "invalidate", "Make a version current, cancel that, clear an encoder, or delete images",
                     _ok_json("The number of entries deleted", _ref(api.InvalidationResult)),
                     (404, 413, 415, 429, 504),
                     body={"application/json": {"schema": _ref(api.Invalidation)}},

@@ -32,6 +32,8 @@ class Usage(NamedTuple):
     running: frozenset[bytes]
     stored: frozenset[bytes]
     defaults: frozenset[bytes]
+    is_complete: bool = True
+    """False if a member did not respond."""
 
 
 class Revision:
@@ -250,10 +252,17 @@ class EncoderRegistry:
         return self.usage_flags(encoder) | (CONVERTS if encoder in self._conversion_sources else 0)
 
     def set_usage(
-        self, running: Collection[bytes], stored: Collection[bytes], defaults: Collection[bytes] | None = None
+        self,
+        running: Collection[bytes],
+        stored: Collection[bytes],
+        defaults: Collection[bytes] | None = None,
+        *,
+        is_complete: bool = True,
     ) -> None:
         """Record the members' `Usage`, which guides the resolver. Without `defaults`, every running encoder is one."""
-        in_use = Usage(frozenset(running), frozenset(stored), frozenset(running if defaults is None else defaults))
+        in_use = Usage(
+            frozenset(running), frozenset(stored), frozenset(running if defaults is None else defaults), is_complete
+        )
         if in_use != self.in_use:
             self.in_use = in_use
             self._revision.record_local_change()

@@ -1,7 +1,7 @@
 """Resolves the encoder of a request. This module does no I/O.
 
 A request may omit the encoder name, the version or both. Resolution yields exactly one identity, or raises an error
-that lists the candidates.
+that lists the candidates. While members run several versions of one model, a read picks one of them, but a write fails.
 """
 
 from __future__ import annotations
@@ -9,21 +9,26 @@ from __future__ import annotations
 from collections.abc import Sequence
 from difflib import get_close_matches
 
+from ....common.bounded_dict import BoundedDict
 from ....protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
 from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity, without_fingerprint
 from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
-from .registry import EncoderRegistry
+from .registry import EncoderRegistry, Revision
 from .version_table import VersionTable
 
 SUBSTRING_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
+CHOICES_MAX = 64  # A choice that is forgotten is made again.
 
 
 class EncoderResolver:
     """Resolves the optional encoder name and version of a request to one identity."""
 
-    def __init__(self, registry: EncoderRegistry, table: VersionTable) -> None:
+    def __init__(self, revision: Revision, registry: EncoderRegistry, table: VersionTable) -> None:
+        self._revision = revision
         self._registry = registry
         self._table = table
+        # What reads have last resolved to, by name and requested version.
+        self._choices: BoundedDict[tuple[str, str | None], EncoderIdentity] = BoundedDict(CHOICES_MAX)
 
     def resolve(self, name: str | None, version: str | None, *, declare: bool = False) -> EncoderIdentity:
         """Return the identity that `name` and `version` refer to. Either may be None.
@@ -37,6 +42,37 @@ class EncoderResolver:
             StaleVersion: If a different version is current.
         """
         return self._choose(self._find_candidates(name, version, declare))
+
+    def resolve_for_read(self, name: str | None, version: str | None) -> EncoderIdentity:
+        """Do what `resolve` does, but pick one of several identities that members run, and keep to it."""
+        candidates = self._find_candidates(name, version, declare=False)
+        key = candidates[0].name, version
+        choice = candidates[0]
+        if len(candidates) > 1:
+            last = self._choices.get(key) or self._choices.get((choice.name, None))
+            choice = self._pick_running(candidates, last) or self._choose(candidates)
+        if self._choices.get(key) is not choice and self._registry.was_run_by_a_node(choice):
+            self._choices.renew(key, choice)
+        return choice
+
+    def _pick_running(
+        self, candidates: Sequence[EncoderIdentity], last: EncoderIdentity | None
+    ) -> EncoderIdentity | None:
+        """Return `last` unless it is known to have stopped, or else the running candidate that any node would pick."""
+        usage = self._registry.in_use
+        if usage is None:
+            return None
+        running = [each for each in candidates if each.digest in usage.running]
+        if last in running or (last in candidates and not usage.is_complete):
+            return last
+        return max(running, key=lambda each: (each.digest in usage.defaults, each.version, each.digest), default=None)
+
+    def forget_choice(self, encoder: EncoderIdentity) -> None:
+        """Let reads choose again, even if a member that does not respond may still run `encoder`."""
+        for key, choice in list(self._choices.items()):
+            if choice == encoder:
+                del self._choices[key]
+                self._revision.record_local_change()
 
     def _find_candidates(self, name: str | None, version: str | None, declare: bool) -> list[EncoderIdentity]:
         """Return the accepted identities that a request may mean. There is at least one, and they share a name."""

@@ -17,4 +17,4 @@ class Versions:
         self.revision = Revision()
         self.registry = EncoderRegistry(self.revision, count_entries)
         self.table = VersionTable(self.revision, self.registry)
-        self.resolver = EncoderResolver(self.registry, self.table)
+        self.resolver = EncoderResolver(self.revision, self.registry, self.table)
