@@ -84,6 +84,7 @@ async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:
             line = format_features(features, output or "", None) if output != STANDARD_OUTPUT else None
             row = features_to_row(features, _shown_name(name), output=output)
             reporter.add_success({"asked": name, **features_to_dict(features)}, line, row)
+        await reporter.disambiguate_encoder(cache)
     return NOT_FOUND if problems else _exit_status(targets, reporter.failed)
 
 

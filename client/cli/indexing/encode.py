@@ -199,6 +199,7 @@ class _ImageBatch:
         paths, reporter, started = self._paths, self._reporter, time.perf_counter()
         try:
             await self._encode_all()
+            await reporter.disambiguate_encoder(self._cache)
         except asyncio.CancelledError:  # Ctrl-C
             reporter.finish()
             return fail(INTERRUPTED, f"interrupted: {reporter.summarize('image')}")
@@ -239,7 +240,7 @@ class _ImageBatch:
 
     def _report_unchanged(self, image: str, key: FeatureKey) -> None:
         digest = format_digest(key.digest)
-        row = Row(image, digest, "unchanged", str(key.encoder))
+        row = Row(image, digest, "unchanged", str(key.encoder), key.encoder)
         self._reporter.add_success({}, f"{digest}  {image}  unchanged", row)
         self._summary.record_unchanged()
 

@@ -67,10 +67,15 @@ class CommandClient(Client):
             if (
                 kept is not None
                 and refusal.status in _UNAVAILABLE_STATUSES
-                and (new := await self._find_successor(kept))
+                and (successor := await self._find_successor(kept))
             ):
+                old = str(kept)
+                new = str(EncoderName.parse(successor))
+                if old == new:  # Only the weights differ.
+                    old = "@".join(kept)
+                    new = successor
                 raise ModelGone(
-                    f"this command began with {kept}, but no member runs that any more, and the default is now {new}. "
+                    f"this command began with {old}, but no member runs that any more, and the default is now {new}. "
                     f"Repeat the command to use {new}, or start a node with the earlier model"
                 ) from None
             raise
@@ -104,5 +109,5 @@ class CommandClient(Client):
             workers = [member for member in fleet["members"] if member["name"] in self._workers] or fleet["members"]
             if not has_absent_members({"members": workers}):
                 defaults += [member.get("encoder") for member in (*workers, *fleet["members"])]
-            return next((str(EncoderName.parse(name)) for name in defaults if name), None)
+            return next(filter(None, defaults), None)
         return None

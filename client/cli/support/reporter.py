@@ -8,11 +8,13 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from ....common.columns import wrap_for
 from ....common.escaping import echo, escape_controls
 from ....common.progress import ProgressBar
+from ....protocol.errors import EdgeCacheError
 from .formatting import warn
 from .terminal import Row, RowFormatter, is_terminal
 
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from ....compat import Self
+    from ...client import Client
 
 # A node-wide error recurs for every image. After this many identical messages, further ones are only counted.
 _REPEATS_MAX = 10
@@ -103,6 +106,12 @@ class Reporter:
         if self._error_counts[note] <= _REPEATS_MAX:
             with self._progress.suspend():
                 warn(f"{name}: {note}")
+
+    async def disambiguate_encoder(self, cache: Client) -> None:
+        """After the last row, make `finish` print the encoder's fingerprint if other weights share its version."""
+        if self._rows is not None and self._rows.first_identity is not None:
+            with suppress(EdgeCacheError):
+                self._rows.add_fingerprint((await cache.cluster()).get("encoders", ()))
 
     def finish(self) -> None:
         """Remove the progress bar, and print the rows' encoder and how many repeated errors were suppressed."""

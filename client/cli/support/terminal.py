@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 from ....common.columns import line_width, pad, shorten, text_width, wrap_lines
 from ....common.escaping import echo, escape_controls
 from ....protocol.function_encoders import CACHED_PREFIXES, FUNCTION_PREFIX
-from ....protocol.keys import PRINTED_DIGITS, UNNAMED, VERSION_USUAL, format_digest
+from ....protocol.keys import PRINTED_DIGITS, UNNAMED, VERSION_USUAL, EncoderIdentity, format_digest
 
 if TYPE_CHECKING:
     from ....protocol.features import Features
@@ -58,6 +58,7 @@ class Row(NamedTuple):
     digest: str
     detail: str
     encoder: str = ""
+    identity: EncoderIdentity | None = None
 
 
 def features_to_row(features: Features, name: str, ms: float | None = None, output: str | None = None) -> Row:
@@ -73,7 +74,8 @@ def features_to_row(features: Features, name: str, ms: float | None = None, outp
         parts.append(f"{ms:,.0f} ms")
     if output is not None:
         parts.append(f"saved as {output}")
-    return Row(name, format_digest(features.key.digest), ", ".join(parts), str(features.key.encoder))
+    encoder = features.key.encoder
+    return Row(name, format_digest(features.key.digest), ", ".join(parts), str(encoder), encoder)
 
 
 class RowFormatter:
@@ -87,10 +89,13 @@ class RowFormatter:
             self._name_width = max(self._name_width, width)
         self._room = line_width()
         self._first_encoder = ""
+        self.first_identity: EncoderIdentity | None = None
 
     def format(self, row: Row) -> str:
         """Return `row` as a line. It names its encoder only if that differs from the one in the `footer`."""
-        self._first_encoder = self._first_encoder or row.encoder
+        if not self._first_encoder:
+            self._first_encoder = row.encoder
+            self.first_identity = row.identity
         detail = row.detail if row.encoder in ("", self._first_encoder) else f"{row.detail}, by {row.encoder}"
         rest = _GAP.join(filter(None, [short_digest(row.digest), hide_internal_names(escape_controls(detail))]))
         name = escape_controls(row.name)
@@ -100,6 +105,14 @@ class RowFormatter:
         width = min(self._name_width, self._room)
         line = pad(shorten(name, width), width) + _GAP + rest if width else rest
         return "\n".join(wrap_lines([line]))
+
+    def add_fingerprint(self, known: Iterable[str]) -> None:
+        """Give the `footer` a fingerprint if its encoder has one among the cluster's `known` names."""
+        identity = self.first_identity
+        for encoder in known:
+            name, _, version = encoder.partition("@")
+            if identity is not None and identity.name == name and identity.is_spelled(version):
+                self._first_encoder = encoder
 
     @property
     def footer(self) -> str:
