@@ -124,6 +124,7 @@ class HistoryChecker:
                 for device in faults.injector.departed():
                     await faults.injector.retire(device)
                     workload.remove_device(device)
+                await workload.settle_refusal()
                 await asyncio.sleep(SETTLE_S / 2)
                 await self._wait_for_trims()
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
