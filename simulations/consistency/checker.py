@@ -84,6 +84,7 @@ class HistoryChecker:
             has_cloud=bool(seed % 2),
             disk_bytes={self._rng.choice(devices): self._rng.choice([1, 8]) * DISK_BYTES},
             remembers_peers=self._rng.random() < 0.75,
+            remembers_versions=True,
             memory_bytes=memory_bytes,
             encoder=dict(enumerate(encoders)).get,
             pack=lambda device: pack_exactly,

@@ -27,6 +27,7 @@ from edgecache.node.tiers.disk.disk_store import DiskStore
 from edgecache.node.tiers.disk.saved_index import SavedIndex
 from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.node.tiers.tier import Need, Role
+from edgecache.node.validity.versions.fingerprints import FingerprintTable
 from edgecache.node.validity.versions.version_table import VersionTable
 from edgecache.node.writes import attempts
 from edgecache.node.writes.fills import FillGate
@@ -98,6 +99,7 @@ BUGS = {
     "late-fill-undoes-a-delete": ("history", LocalWriter, "is_written_after", returning(False)),
     # Invalidation
     "every-version-is-current": ("burst", VersionTable, "is_current", returning(True)),
+    "refusals-are-not-shared": ("history", FingerprintTable, "merge_records", returning(False)),
     # The cloud
     "fills-are-not-uploaded": ("burst", CloudAccess, "add_fill", returning()),
     "clear-spares-the-bucket": ("history", CloudTier, "purge", skip),
