@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
+from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 IMAGES = [b"photograph %d" % number for number in range(5)]
@@ -142,3 +143,31 @@ def test_external_encoder_version_changes_immediately() -> None:
             assert (await cluster.nodes[1].invalidator.invalidate("mine", "11")).is_current
 
     scenario()
+
+
+@in_virtual_time
+async def test_member_that_missed_a_cancellation_does_not_bring_the_version_back() -> None:
+    async with Cluster(3) as cluster:
+        await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
+        cluster.network.cut("n0", "n2")
+        cluster.network.cut("n1", "n2")
+        await asyncio.sleep(30)
+        assert (await cluster.nodes[1].invalidator.cancel(OLD.name)).version == "2"
+        cluster.network.heal()
+        await cluster.wait_until(lambda: not any(node.versions.table.pending() for node in cluster.nodes))
+        await upgrade(cluster, 2)
+        await asyncio.sleep(10)
+        assert current_versions(cluster) == {None}
+
+
+@in_virtual_time
+async def test_device_that_was_off_during_a_cancellation_can_try_that_version() -> None:
+    fleet = Fleet(2, encoder=lambda _: ModeledEncoder(), remembers_peers=True, remembers_versions=True)
+    async with fleet.cluster as cluster:
+        await cluster.nodes[0].invalidator.invalidate(OLD.name, "2")
+        await fleet.shut_down(1)
+        await cluster.nodes[0].invalidator.cancel(OLD.name)
+        cluster.encoders[1] = ModeledEncoder(version="2")
+        await cluster.restart(1)
+        await asyncio.sleep(10)
+        assert current_versions(cluster) == {None}

@@ -258,7 +258,7 @@ async def test_internal_errors_are_logged_and_not_shown(
         detail = await problem(await client.post("/v1/features", data=PHOTO), 500)
     assert "secret" not in detail
     assert "secret internals" in caplog.text
-    node.versions.resolver.resolve = None  # type: ignore[assignment,method-assign]
+    node.versions.resolver.resolve_for_read = None  # type: ignore[assignment,method-assign]
     caplog.clear()
     await problem(await client.get(URL), 500)
     assert DIGEST.hex()[:8] in caplog.text

@@ -1,5 +1,7 @@
 """Encoders, and version tables that know them."""
 
+from hashlib import sha256
+
 import numpy as np
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity, FeatureKey
@@ -20,3 +22,7 @@ def knowing(*encoders, own=None, **options):
     for encoder in encoders:
         versions.registry.register(encoder)
     return versions
+
+
+def weights(generation, name="shelf", version="local"):
+    return EncoderIdentity(name, version, sha256(b"%d" % generation).digest())

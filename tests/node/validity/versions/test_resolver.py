@@ -2,6 +2,7 @@
 
 import pytest
 from edgecache.node.validity.versions.errors import AmbiguousEncoder, StaleVersion, UnknownEncoder
+from edgecache.node.validity.versions.resolver import CHOICES_MAX
 from edgecache.protocol.errors import EdgeCacheError
 from edgecache.protocol.keys import UNNAMED, EncoderIdentity
 from edgecache.protocol.links import link_encoder
@@ -9,7 +10,7 @@ from edgecache.protocol.messages import HOLDS, RUNS_SECONDARY
 
 from tests.factories import new_versions
 
-from .helpers import KNOWN, NAMELESS, NEW, OWN, SECOND, declared, knowing
+from .helpers import KNOWN, NAMELESS, NEW, OWN, SECOND, declared, knowing, weights
 
 TWIN = EncoderIdentity(OWN.name, OWN.version, b"\x11" * 32)
 
@@ -114,3 +115,37 @@ def test_usual_version_of_unnamed_features_is_tried_first_and_hints_prefer_the_r
     versions = knowing(earlier := declared(UNNAMED, "0"), NAMELESS, KNOWN)
     assert versions.resolver.unnamed_fallbacks(None) == [NAMELESS, earlier]
     assert versions.table.known_encoders_hint("known") == "; it knows known@1"
+
+
+@pytest.mark.parametrize("version", [None, "local"])
+@pytest.mark.parametrize(("old", "new"), [(weights(1), weights(2)), (weights(2), weights(1))])
+def test_reads_keep_their_choice_until_it_is_known_to_have_stopped(old, new, version):
+    versions = knowing(old)
+    assert versions.resolver.resolve_for_read(None, None) == old
+    versions.registry.register(new)
+    steps = ([old, new], True, old), ([new], False, old), ([new], True, new), ([old, new], True, new)
+    for running, is_complete, expected in steps:
+        versions.registry.set_usage([each.digest for each in running], [], is_complete=is_complete)
+        assert versions.resolver.resolve_for_read("shelf", version) == expected
+    with pytest.raises(AmbiguousEncoder):
+        versions.resolver.resolve("shelf", version)
+
+
+def test_nodes_that_have_forgotten_their_choices_pick_alike():
+    picks = set()
+    for first, second in (weights(1), weights(2)), (weights(2), weights(1)):
+        encoders = [first, *(weights(1, f"other-{number}") for number in range(CHOICES_MAX))]
+        versions = knowing(*encoders)
+        for encoder in encoders:
+            versions.resolver.resolve_for_read(encoder.name, None)
+        versions.registry.register(second)
+        versions.registry.set_usage([first.digest, second.digest], [])
+        picks.add(versions.resolver.resolve_for_read("shelf", None))
+    assert len(picks) == 1
+
+
+def test_reads_never_pick_between_names():
+    versions = knowing(weights(1), weights(1, "other"))
+    versions.registry.set_usage([each.digest for each in versions.registry.known()], [])
+    with pytest.raises(AmbiguousEncoder):
+        versions.resolver.resolve_for_read(None, None)

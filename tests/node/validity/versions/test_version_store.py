@@ -8,10 +8,12 @@ from unittest.mock import AsyncMock
 import pytest
 from edgecache.common.files import SmallFileWriter
 from edgecache.node.validity.versions.errors import DimensionMismatch
+from edgecache.node.validity.versions.fingerprints import Verdict
 from edgecache.node.validity.versions.version_store import DIMENSIONS_FILE, VersionStore
 from edgecache.node.validity.versions.version_table import VersionRecord
 from edgecache.node.validity.versions.versions import Versions
 from edgecache.protocol.keys import EncoderIdentity
+from edgecache.protocol.messages import VERDICTS_MAX
 
 from tests.factories import new_versions
 
@@ -142,3 +144,15 @@ async def test_changed_file_is_written_until_that_succeeds_and_then_no_more(tmp_
     assert (await store.save(versions), store.needs_save(versions)) == (True, False)
     assert (await store.save(versions), replace.await_count) == (True, 2)
     assert not VersionStore(None).needs_save(versions)
+
+
+async def test_full_table_of_verdicts_and_a_cancellation_survive_a_restart(tmp_path: Path) -> None:
+    versions, restored = new_versions(), new_versions()
+    longest = [EncoderIdentity('"' * 200, str(number).ljust(64, '"'), bytes(32)) for number in range(VERDICTS_MAX)]
+    versions.table.fingerprints.merge(dict.fromkeys(longest, Verdict(2**53, is_refused=True)))
+    versions.table.cancel("mine", VersionRecord(5, "2"))
+    assert await VersionStore(tmp_path / "versions.json").save(versions)
+    VersionStore(tmp_path / "versions.json").restore(restored)
+    assert not any(map(restored.table.is_current, longest))
+    assert not restored.table.merge_pending("mine", VersionRecord(5, "2"))
+    assert restored.table.merge_pending("mine", VersionRecord(6, "2"))

@@ -1,0 +1,139 @@
+"""Requests and invalidations while members run two sets of weights."""
+
+import asyncio
+import base64
+
+import pytest
+from edgecache import Refused
+from edgecache.node.validity.versions.refusals import spell
+from edgecache.protocol.keys import EncoderIdentity, digest_of
+from edgecache.protocol.messages import VERDICTS
+
+from tests.fakes import FakeEncoder, features_of
+from tests.node.validity.versions.helpers import weights
+
+OLD, NEW = weights(1), weights(2)
+DIGEST = digest_of(b"a")
+
+
+@pytest.fixture
+async def tablet(cluster):
+    return await cluster.start("tablet", encoder=None)
+
+
+@pytest.fixture
+async def cache(connect, tablet):
+    return await connect(tablet)
+
+
+@pytest.fixture
+async def old(cluster, tablet, cache):
+    node = await cluster.add_peer(tablet, "old", encoder=FakeEncoder(OLD))
+    await cache.encode(b"a")
+    return node
+
+
+@pytest.fixture(autouse=True)
+async def new(cluster, tablet, old):
+    return await cluster.add_peer(tablet, "new", encoder=FakeEncoder(NEW))
+
+
+async def test_images_keep_their_weights_but_writes_do_not_follow(cache):
+    assert (await cache.encode(b"b")).key.encoder == OLD
+    for write in (
+        lambda: cache.put(DIGEST, features_of(b"a"), encoder="shelf"),
+        lambda: cache.link(digest_of(b"c"), DIGEST),
+        lambda: cache.label(DIGEST, name="a"),
+        lambda: cache.unlabel(DIGEST, name="a"),
+        lambda: cache.forget(DIGEST, encoder="shelf"),
+        lambda: cache.invalidation("shelf"),
+    ):
+        with pytest.raises(Refused) as refusal:
+            await write()
+        assert refusal.value.code == "ambiguous_encoder"
+    assert await cache.has(DIGEST)
+
+
+async def test_embeddings_start_over_when_their_weights_disappear(serve, tablet, old, new):
+    old.encoder.gate.clear()
+    old.encoder.called.clear()
+    body = {"input": [f"data:image/png;base64,{base64.b64encode(image).decode()}" for image in (b"a", b"b")]}
+    request = asyncio.ensure_future((await serve(tablet)).post("/v1/embeddings", json=body))
+    await old.encoder.called.wait()
+    await old.leave()
+    response = await request
+    assert (await response.json())["model"] == "shelf"
+    assert response.headers["EdgeCache-Encoder"] == f"shelf@{spell(NEW)}"
+    assert sorted(new.encoder.images) == [b"a", b"b"]
+
+
+async def test_refused_device_delegates_until_its_fingerprint_is_named_again(cache, connect, old):
+    on_old = await connect(old)
+    assert (await cache.invalidation("shelf", spell(NEW)))["refused"] == [spell(OLD)]
+    assert await cache.invalidate("shelf", "local") == 0
+    for client in cache, on_old:
+        assert (await client.encode(b"a")).key.encoder == NEW
+    assert spell(OLD) in str((await on_old.cluster())["node"]["issues"])
+    await cache.invalidate("shelf", spell(OLD))
+    assert (await on_old.encode(b"a")).key.encoder == OLD
+    assert spell(OLD) not in str((await on_old.cluster())["node"]["issues"])
+
+
+async def test_fingerprint_that_nobody_has_loaded_needs_now(cache, tablet, new):
+    await new.leave()
+    with pytest.raises(Refused, match=f"{spell(NEW)}.*{spell(OLD)}.*--now"):
+        await cache.invalidate("shelf", spell(NEW))
+    assert tablet.versions.table.highest_counter() == 0
+    assert await cache.has(DIGEST)
+    assert await cache.invalidate("shelf", spell(NEW), now=True) == 1
+    with pytest.raises(Refused, match="--now"):  # Refused weights count as loaded.
+        await cache.invalidate("shelf", spell(NEW))
+
+
+async def test_retired_fingerprint_is_accepted_again(cache, tablet, old, new):
+    await old.leave()
+    await cache.invalidate("shelf", spell(NEW))
+    tablet.versions.registry.retire(OLD)
+    await cache.invalidate("shelf", spell(OLD), now=True)
+    assert new.versions.table.list_refused("shelf") == [NEW]
+
+
+async def test_refused_weights_do_not_set_off_a_pending_version(cache, old, new):
+    await cache.invalidate("shelf", spell(NEW))
+    await new.leave()
+    await cache.invalidate("shelf", "2", now=True)
+    assert (await cache.invalidation("shelf", "local"))["current"] is False
+    await old.invalidator.promote_pending()
+    assert old.versions.table.current_version("shelf") == "2"
+
+
+async def test_plain_version_raises_and_names_a_member_that_is_away(cache, old):
+    await old.leave()
+    with pytest.raises(Refused, match=f"old did not respond.*clear .*{spell(OLD)}.*invalidate .*{spell(NEW)}"):
+        await cache.invalidate("shelf")
+    assert (await cache.invalidation("shelf"))["other_fingerprints"] == [spell(OLD)]
+    assert await cache.has(DIGEST, encoder="shelf", version=spell(OLD))
+
+
+@pytest.mark.parametrize("other", ["known", "current", "pending"])
+async def test_plain_version_only_warns_if_there_is_another(cache, tablet, caplog, other):
+    if other == "known":
+        tablet.versions.registry.register(weights(3, version="2"))
+    else:
+        await cache.invalidate("shelf", "2", now=other == "current")
+    await cache.invalidate("shelf", "local")
+    assert spell(OLD) in caplog.text
+
+
+async def test_declared_identity_and_a_members_conversion_source_are_no_old_weights(cache, tablet, old, new):
+    await old.leave()
+    tablet.versions.registry.register(EncoderIdentity.declared("shelf", "local"))
+    new.versions.registry.set_conversion_sources([OLD])
+    assert await cache.invalidation("shelf") == {"encoder": "shelf", "version": "local", "forgotten": 0}
+
+
+async def test_member_of_an_older_release_is_named(cache, tablet, old):
+    tablet.membership.get(old.id).capabilities &= ~VERDICTS
+    assert "unenforced_by" not in await cache.invalidation("shelf", "2")
+    assert (await cache.invalidation("shelf", cancel=True))["unenforced_by"] == ["old"]
+    assert (await cache.invalidation("shelf", spell(NEW)))["unenforced_by"] == ["old"]
