@@ -252,6 +252,8 @@ class MissHandler:
     def _no_encoder_error(self, key: FeatureKey, miss_error: InconclusiveMiss | None) -> EncoderUnavailable:
         """Build the error for a miss on a key whose encoder this node does not run."""
         local_reason = f"this node does not run {self._versions.registry.display_name(key.encoder)}"
+        if self._versions.table.list_refused(key.encoder.name):
+            local_reason += " (its earlier weights have been invalidated, so start a node with the new ones)"
         unreachable = self._peers.describe_unreachable()
         if miss_error is None and not unreachable:
             return EncoderUnavailable(f"no node holds these features, and {local_reason}", retry_after_s=60)

@@ -41,6 +41,8 @@ def explain_invalidation(name: str, version: str, known: Iterable[str]) -> None:
         note = f"Other fingerprints of {name}@{current} are deleted from the cloud, for every site."
         say(escape_controls(note), sys.stderr)
     versions = {without_fingerprint(each.partition("@")[2]) for each in known if each.startswith(f"{name}@")}
+    if current != version and versions <= {current}:
+        return
     say("Other versions stay in the cloud, where other sites may use them. To delete one for every site:", sys.stderr)
     for old in sorted(versions - {current}) or ["VERSION"]:
         echo(escape_controls(format_command("clear", name, "--version", old)), file=sys.stderr)

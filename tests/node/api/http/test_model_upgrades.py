@@ -5,8 +5,10 @@ import base64
 
 import pytest
 from edgecache import Refused
+from edgecache.node.lookup.results import LookupScope
 from edgecache.node.validity.versions.refusals import spell
-from edgecache.protocol.keys import EncoderIdentity, digest_of
+from edgecache.protocol.errors import EncoderUnavailable
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import VERDICTS
 
 from tests.fakes import FakeEncoder, features_of
@@ -137,3 +139,15 @@ async def test_member_of_an_older_release_is_named(cache, tablet, old):
     assert "unenforced_by" not in await cache.invalidation("shelf", "2")
     assert (await cache.invalidation("shelf", cancel=True))["unenforced_by"] == ["old"]
     assert (await cache.invalidation("shelf", spell(NEW)))["unenforced_by"] == ["old"]
+
+
+async def test_fingerprint_without_its_version_deletes_nothing(cache):
+    with pytest.raises(Refused, match=f"is a fingerprint, not a version. Use {spell(NEW)}"):
+        await cache.invalidate("shelf", NEW.fingerprint.hex()[:8], now=True)
+    assert (await cache.get(DIGEST)).key.encoder == OLD
+
+
+async def test_image_that_only_refused_weights_could_encode_is_told_why(cache, old, new):
+    await cache.invalidate("shelf", spell(NEW))
+    with pytest.raises(EncoderUnavailable, match="earlier weights have been invalidated"):
+        await old.lookup.get(FeatureKey(DIGEST, NEW), b"a", scope=LookupScope.LOCAL)
