@@ -45,6 +45,9 @@ class EncoderResolver:
 
     def resolve_for_read(self, name: str | None, version: str | None) -> EncoderIdentity:
         """Do what `resolve` does, but pick one of several identities that members run, and keep to it."""
+        own = self._registry.own
+        if name is None and version is None and own is not None and self._table.is_current(own):
+            return own
         candidates = self._find_candidates(name, version, declare=False)
         key = candidates[0].name, version
         choice = candidates[0]
