@@ -216,3 +216,18 @@ def test_caching_stops_when_lookups_lose_even_for_the_largest_inputs(load, tmp_p
     total = read_total(tmp_path)
     note = "stopped caching ViTForImageClassification, which is faster than a lookup"
     assert total == Tally(models=1, misses=1, saved_s=total.saved_s, notes=[note])
+
+
+def test_swin_bypasses_its_first_call_without_blaming_another_device(tmp_path, caplog):
+    config = transformers.SwinConfig(image_size=16, embed_dim=8, depths=[2], num_heads=[1], window_size=4)
+    unused = transformers.SwinModel(config).eval()
+    for _ in range(2):
+        call._own_versions.clear()
+        model = copy.deepcopy(unused)
+        cache_model(model, str(tmp_path), "torch")
+        model(PIXELS)
+        model(PIXELS)
+        settled()
+    total = read_total(tmp_path)
+    assert (total.hits, total.bypasses) == (1, {"the model changed its own state during the call": 2})
+    assert "Another device" not in caplog.text
