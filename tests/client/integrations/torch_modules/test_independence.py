@@ -64,3 +64,63 @@ def test_module_that_has_changed_itself_gets_no_test_runs():
         for seeds in (1, 2), (3, 4), (3, 4):
             model(images(*seeds))
     assert (PEAKS["input"], calls) == (2, [2, 2])
+
+
+@torch.no_grad()
+def count_images(plain, client, batch):
+    """Return how many images a new cached copy of `plain` encodes for `batch`, whose result must be right."""
+    model = edgecache.cached(copy.deepcopy(plain), client=client)
+    with layer_calls(model.conv) as calls:
+        result = model(batch)
+    torch.testing.assert_close(result, plain(batch), equal_nan=True)
+    return sum(calls)
+
+
+@pytest.mark.parametrize("first", [images(1, 1, 1), 0 * images(1, 1)], ids=["copies", "zeros"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.uint8], ids=str)
+def test_copies_hit_in_a_batch_of_any_size_and_new_ones_are_encoded_once(first, dtype):
+    plain, client = Net(lambda pixels: pixels.float()), FakeClient()
+    generator = torch.get_rng_state()
+    batches = first, first[[0] * 5], first[:1], images(2, 2, 2, 2)
+    assert [count_images(plain, client, batch.to(dtype)) for batch in batches][1:] == [0, 0, 1]
+    assert torch.equal(torch.get_rng_state(), generator)
+
+
+@pytest.mark.parametrize(("family", "crops"), [("idefics3", 1), ("llava", 1), ("llava_onevision", 3), ("qwen2_vl", 1)])
+@torch.no_grad()
+def test_copies_hit_in_a_vision_language_model(family, crops):
+    plain = tiny(family, dtype=torch.float32)
+    model = edgecache.cached(copy.deepcopy(plain), client=FakeClient())
+    for count in 2, 3:
+        inputs = model_inputs(plain, [SyntheticImage(1, crops=crops)] * count)
+        torch.testing.assert_close(model(**inputs).logits, plain(**inputs).logits, rtol=0, atol=1e-4)
+    assert edgecache.cache_info(model).hits == 3
+
+
+CAUSAL_MODELS = {
+    "sum": lambda frames: frames.cumsum(0),
+    "maximum": lambda frames: frames.cummax(0).values,
+    "average with the previous": lambda frames: (frames + torch.cat([frames[:1], frames[:-1]])) / 2,
+    "difference from the first": lambda frames: frames - frames[:1],
+}
+UNINFORMATIVE_BATCHES = {
+    "zeros": 0 * images(1, 1),
+    "copies": images(1, 1, 1),
+    "last is first": images(1, 2, 1),
+    "last is previous": images(1, 2, 2),
+    "first is blank": torch.cat([0 * images(1), images(2)]),
+}
+
+
+@pytest.mark.parametrize("mix", CAUSAL_MODELS)
+@pytest.mark.parametrize("first", UNINFORMATIVE_BATCHES)
+def test_copies_and_zeros_do_not_hide_dependence_on_earlier_frames(mix, first):
+    plain, client = Net(CAUSAL_MODELS[mix]), FakeClient()
+    batches = UNINFORMATIVE_BATCHES[first], images(3, 4), images(4, 3)
+    assert [count_images(plain, client, batch) for batch in batches][1:] == [2, 2]
+
+
+def test_warm_up_that_gives_nan_records_no_verdict():
+    plain, client = Net(lambda pixels: pixels / pixels.amax((1, 2, 3), keepdim=True)), FakeClient()
+    batches = 0 * images(1, 1), images(1, 2), images(2, 3)
+    assert [count_images(plain, client, batch) for batch in batches][-1] == 1
