@@ -86,6 +86,15 @@ def find_references(code: CodeType) -> References:
     return References(sorted(variables), sorted(imports), sorted(attributes))
 
 
+def has_relative_import(code: CodeType) -> bool:
+    for block in _code_blocks(code):
+        instructions = [each for each in dis.get_instructions(block) if each.opname != "EXTENDED_ARG"]
+        for level, instruction in zip(instructions, instructions[2:], strict=False):
+            if instruction.opname == "IMPORT_NAME" and level.argval:
+                return True
+    return False
+
+
 def _code_blocks(code: CodeType) -> Iterator[CodeType]:
     yield code
     for constant in code.co_consts:

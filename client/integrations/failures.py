@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
@@ -34,6 +35,7 @@ class OriginalCall:
     """The call that the program has made. It runs at most once, and only its own exceptions reach the program."""
 
     def __init__(self, run: Callable[[], Any]) -> None:
+        self.elapsed_s = 0.0
         self._run = run
         self._result: Any = _PENDING
         self._error: Exception | None = None
@@ -55,9 +57,11 @@ class OriginalCall:
             self._error = None  # Its traceback refers to this object. The cycle would keep the call's tensors alive.
 
     def run(self) -> Any:
+        started = time.perf_counter()
         try:
             self._result = self._run()
         except Exception as error:
             self._error = error
             raise
+        self.elapsed_s = time.perf_counter() - started
         return self._result

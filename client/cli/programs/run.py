@@ -33,6 +33,7 @@ CANNOT_EXECUTE: Final = 126
 NO_SUCH_PROGRAM: Final = 127
 
 _LISTED_MODELS_MAX: Final = 3
+_REMEDY: Final = "pass the uncompiled module that the program calls with its images to edgecache.cached()"
 _NO_SUMMARY: Final = "edgecache: the program replaces this process, so there is no summary; see `edgecache status`"
 
 
@@ -120,7 +121,8 @@ def _explain_uncalled(names: list[str]) -> str:
         listed += f" and {len(names) - _LISTED_MODELS_MAX} more"
     return (
         f"no image reached a cached model of the class {listed} "
-        "(it was used only through a part that is not cached, a copy or compiled code, or not at all)"
+        "(it was used only through a part that is not cached, a copy or compiled code, or not at all); "
+        f"{_REMEDY}"
     )
 
 
@@ -128,11 +130,15 @@ def _explain_no_calls(total: Tally, directory: Path) -> str:
     if total.models:
         return "no image reached a cached model"
     if (directory / hook.NO_PIXELS_FILE).exists():
-        return "no model that was loaded with from_pretrained takes pixel_values"
+        return (
+            "no model that was loaded with from_pretrained takes pixel_values, and no other image encoder was found; "
+            f"{_REMEDY}"
+        )
     if (directory / hook.STARTED_FILE).exists():
         return (
-            "no vision model was loaded with transformers' from_pretrained or llama-cpp-python, and no class of timm "
-            "or OpenCLIP with its own load_state_dict, in the Python processes that edgecache could observe"
+            "no vision model was loaded with transformers' from_pretrained or llama-cpp-python, and no image encoder "
+            "was found in a torch model that got eval() or load_state_dict(), in the Python processes that edgecache "
+            f"could observe; {_REMEDY}"
         )
     return "the program started no Python process that edgecache could observe"
 

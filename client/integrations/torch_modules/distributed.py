@@ -34,20 +34,19 @@ def has_other_processes() -> bool:
 class ExchangeCheck:
     """Decides whether one method of a module may communicate, and decides again whenever the module changes."""
 
-    def __init__(self, module: nn.Module, method: str, replaced: object) -> None:
-        self._module = module
+    def __init__(self, method: str, replaced: object) -> None:
         self._method = method
         self._replaced = replaced
         self._verdict: tuple[Guards, str | None] | None = None
 
-    def check(self) -> None:
+    def check(self, module: nn.Module) -> None:
         """Raise `Unhashable` if other processes may depend on this one running the method."""
         if not has_other_processes():
             return
         verdict = self._verdict
         if verdict is None or not verdict[0].hold():
-            guards = Guards()
-            graph = ObjectGraph(self._module, self._method, guards, allows_training=True)
+            guards = Guards(module)
+            graph = ObjectGraph(module, self._method, guards, allows_training=True)
             verdict = self._verdict = guards, _find_exchange(graph.explore(self._replaced))
         if verdict[1] is not None:
             raise Unhashable(verdict[1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Collection, Mapping
 from itertools import chain, repeat
 from operator import is_
@@ -17,7 +18,9 @@ class Guards:
     thousands of attributes and they run on every call.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, root: object = None) -> None:
+        """The attributes of `root` are read through a weak reference, so that it may own these guards."""
+        self._proxies = {} if root is None else {id(root): weakref.proxy(root)}
         self._empty: list[Collection[Any]] = []
         self._collections: list[Collection[Any]] = []
         self._lengths: list[int] = []
@@ -41,7 +44,7 @@ class Guards:
 
     def read_attribute(self, owner: object, name: str) -> Any:
         """Return an attribute of `owner`, or `MISSING`."""
-        return _record(self._attributes, owner, name, getattr(owner, name, MISSING))
+        return _record(self._attributes, self._proxies.get(id(owner), owner), name, getattr(owner, name, MISSING))
 
     def read_variable(self, scope: dict[str, Any], name: str) -> Any:
         """Return one item of `scope`, or `MISSING`. The other items may change."""

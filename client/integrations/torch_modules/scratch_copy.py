@@ -98,7 +98,9 @@ class _Copier:
         base: Any = SimpleNamespace if isinstance(value, SimpleNamespace) else object
         twin = self._remember(value, base.__new__(type(value)))
         for name, attribute in list(getattr(value, "__dict__", {}).items()):
-            vars(twin)[name] = self.copy(attribute)
+            # A bound method would put the copy in a reference cycle, which would keep the shared weights alive.
+            if not _stands_for_method(attribute, value, name):
+                vars(twin)[name] = self.copy(attribute)
         for name in list_slots(type(value)):
             if hasattr(value, name):
                 object.__setattr__(twin, name, self.copy(getattr(value, name)))
@@ -121,6 +123,13 @@ class _Copier:
             return value
         vars(twin).update(vars(value))
         return twin
+
+
+def _stands_for_method(attribute: object, owner: object, name: str) -> bool:
+    """Return whether `attribute` only wraps the method `name` that `owner` has from its class."""
+    if not isinstance(attribute, MethodWrapper):
+        return False
+    return attribute.module is owner and attribute.name == name and attribute.replaced is None
 
 
 def _is_weight(tensor: Tensor) -> bool:

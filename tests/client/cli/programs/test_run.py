@@ -9,6 +9,7 @@ import venv
 
 import pytest
 from edgecache.client.cli.programs.run import format_summary
+from edgecache.client.integrations.programs.hook.sitecustomize import SEARCHES_IN_A_ROW_MAX
 from edgecache.client.integrations.programs.tally import Tally
 
 from tests import forks
@@ -82,6 +83,49 @@ load(model[0])
 model(torch.ones(1, 2))
 os._exit(0)
 """
+PLAIN_TORCH = """
+import gc
+gc.disable()
+import os, sys, weakref, torch
+from torch import nn
+torch.set_grad_enabled(False)
+nn.Sequential(nn.Conv2d(1, 4, 3)).eval()
+assert "edgecache" not in sys.modules
+gc.callbacks.append(lambda *_: print("collected", flush=True))
+source = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 64, 3), nn.Flatten())
+source.load_state_dict(source.state_dict())
+class Extractor(nn.Module):
+    def forward(self, pixels):
+        return self.kept.eval()(pixels)
+model = Extractor()
+model.kept = source[:2]
+pixels = torch.rand(2, 3, 8, 8)
+assert torch.equal(model(pixels), model(pixels))
+weight = weakref.ref(source[0].weight)
+del model, source
+assert weight() is None
+os._exit(0)
+"""
+# Like torch before 2.1, this has no `compiler`.
+OLD_TORCH = """
+from types import SimpleNamespace
+class Module:
+    searches = 0
+    def eval(self): return self
+    def load_state_dict(self, state): return state
+    def modules(self):
+        self.searches += 1
+        return [self]
+class Conv2d(Module):
+    in_channels = 3
+nn, jit = SimpleNamespace(Module=Module, Conv2d=Conv2d), SimpleNamespace(is_tracing=bool)
+"""
+EVALUATE = """
+import torch
+model = torch.Conv2d()
+assert model.load_state_dict(7) == 7 and all(model.eval() is model for _ in range(1000))
+print(model.searches)
+"""
 MODELING_UTILS = """
 class PreTrainedModel:
     from_pretrained = classmethod(lambda cls: cls())
@@ -154,12 +198,27 @@ def test_only_whole_models_of_timm_are_cached_and_an_uncalled_one_is_named(run, 
     assert "class Discarded (it was used only through a part" in note
 
 
+def test_kept_layers_are_found_within_forward_and_freed_without_a_collection(run, url):
+    done = run("--url", url, sys.executable, "-c", PLAIN_TORCH)
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert done.stderr.startswith("edgecache: 2 hits, 2 misses")
+
+
+def test_old_torch_without_edgecache_runs_and_repeated_calls_of_eval_rarely_search(run, tmp_path):
+    (tmp_path / "torch.py").write_text(OLD_TORCH)
+    venv.create(tmp_path / "bare", symlinks=True)
+    done = run(tmp_path / "bare" / "bin" / "python", "-c", EVALUATE)
+    assert done.returncode == 0, done.stderr
+    assert SEARCHES_IN_A_ROW_MAX < int(done.stdout) < 2 * SEARCHES_IN_A_ROW_MAX
+    assert "nothing was cached: edgecache is not installed" in done.stderr
+
+
 def test_summary_does_not_deny_that_a_model_without_pixel_values_was_loaded(run, tmp_path):
     (tmp_path / "transformers").mkdir()
     (tmp_path / "transformers" / "__init__.py").touch()
     (tmp_path / "transformers" / "modeling_utils.py").write_text(MODELING_UTILS)
     done = run(sys.executable, "-c", "from transformers.modeling_utils import *; PreTrainedModel.from_pretrained()")
-    assert done.stderr.endswith("no model that was loaded with from_pretrained takes pixel_values\n")
+    assert "no model that was loaded with from_pretrained takes pixel_values" in done.stderr
 
 
 def test_chat_handlers_reach_the_cache(run, url):
