@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.suites.records import Record, find_difference
 from tests.system.nodes import CLIENT, Nodes
 
-SUITES = {"transformers": "transformers_mixin.py", "idioms": "idioms.py"}
+SUITES = {"transformers": "transformers_mixin.py", "idioms": "idioms.py", "programs": "programs.py"}
 
 
 def download_transformers(directory: Path) -> Path:
@@ -47,6 +47,12 @@ def run_pass(suite: str, log: Path, options: list[str], url: str | None = None) 
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTHONHASHSEED": "0",
         "RUN_SLOW": "0",
+        "HF_HUB_DISABLE_TELEMETRY": "1",
+        "OPENVINO_TELEMETRY_OPTOUT": "1",
+        "ORT_DISABLE_TELEMETRY": "1",
+        "YOLO_AUTOINSTALL": "false",
+        "YOLO_CONFIG_DIR": str(log.parent),
+        "YOLO_OFFLINE": "true",  # ultralytics then sends no events and looks for no update.
     }
     with log.open("w") as file:
         status = subprocess.call(command, env=os.environ | variables, stdout=file, stderr=file)
@@ -69,7 +75,7 @@ def check_suite(suite: str, directory: Path, options: list[str], url: str) -> li
     """Return the faults that a suite reveals."""
     plain = run_pass(suite, directory / f"{suite}-plain.log", options)
     faults = []
-    if suite == "idioms":  # Some of transformers' tests do not apply to every model, and only have to fail alike.
+    if suite != "transformers":  # Some of its tests do not apply to every model, and only have to fail alike.
         faults += [f"{test} (plain): {record.error}" for test, record in plain.items() if record.outcome != "passed"]
     if not any(record.outputs for record in plain.values()):
         faults.append(f"{suite}: no output was recorded")
@@ -81,6 +87,8 @@ def check_suite(suite: str, directory: Path, options: list[str], url: str) -> li
     hits: Counter[str] = Counter()
     for test, record in cached.items():
         hits[test.partition("::")[0]] += record.hits
+        if suite == "programs" and record.misses:
+            faults.append(f"{test}: the warm pass had {record.misses} misses")
     return faults + [f"{group}: the warm pass had no hit" for group, count in hits.items() if not count]
 
 
@@ -91,13 +99,15 @@ def main() -> int:
     arguments, options = parser.parse_known_args()
     directory = arguments.directory.resolve()
     directory.mkdir(parents=True, exist_ok=True)
-    os.environ["TESTS_TRANSFORMERS_SOURCE"] = str(download_transformers(directory))
+    suites = arguments.suite or SUITES
+    if "transformers" in suites:
+        os.environ["TESTS_TRANSFORMERS_SOURCE"] = str(download_transformers(directory))
     faults = []
     with tempfile.TemporaryDirectory() as data:
         nodes = Nodes(Path(data))
         try:
             node = nodes.start("--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0", "--memory", "1GiB")
-            for suite in arguments.suite or SUITES:
+            for suite in suites:
                 faults += check_suite(suite, directory, options, node.url)
         finally:
             nodes.kill_all()

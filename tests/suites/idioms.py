@@ -1,4 +1,4 @@
-"""What programs commonly do with models of timm and OpenCLIP. The gate compares whatever a test records.
+"""What programs commonly do with models of timm, OpenCLIP and torchvision. The gate compares whatever a test records.
 
 A test may miss, but each class must have a hit.
 """
@@ -6,6 +6,7 @@ A test may miss, but each class must have a hit.
 import copy
 import gc
 import io
+import re
 import types
 import weakref
 
@@ -14,6 +15,7 @@ import open_clip
 import pytest
 import timm
 import torch
+import torchvision
 from torch import nn
 from torch.ao import quantization
 from torch.utils.flop_counter import FlopCounterMode
@@ -68,7 +70,7 @@ def use(function):
 def save_and_load(model):
     file = io.BytesIO()
     torch.save(model, file)
-    assert b"edgecache" not in file.getvalue()
+    assert not re.search(rb"edgecache(?!/)", file.getvalue())  # A traced module records the paths of its source.
     return torch.load(io.BytesIO(file.getvalue()), weights_only=False)
 
 
@@ -283,6 +285,67 @@ class TestTimm:
             assert weight() is None
         finally:
             gc.enable()
+
+
+class Evaluating(nn.Module):
+    def __init__(self, layers):
+        super().__init__()
+        self.layers = nn.Sequential(*layers)
+
+    def forward(self, pixels):
+        return self.layers.eval()(pixels)
+
+
+class TestFoundEncoder:
+    @pytest.fixture
+    def model(self):
+        blocks = torchvision.models.regnet.BlockParams([1, 1], [32, 64], [32, 64], [1.0, 1.0], [2, 2])
+        return torchvision.models.RegNet(blocks, num_classes=5).eval()
+
+    test_convert = TestTimm.test_convert
+    test_export_to_onnx = TestTimm.test_export_to_onnx
+    test_borrow_the_forward_of_another_model = TestTimm.test_borrow_the_forward_of_another_model
+    test_differentiate_by_the_input = TestTimm.test_differentiate_by_the_input
+    test_hook_a_layer = TestTimm.test_hook_a_layer
+    test_call_functionally = TestTimm.test_call_functionally
+    test_autocast = TestTimm.test_autocast
+    test_count_operations = TestTimm.test_count_operations
+
+    @pytest.mark.parametrize("how", ["itself", "compile", "export", "trace"])
+    def test_evaluate_within_forward(self, model, how):
+        use(CONVERSIONS[how](Evaluating([model.stem, model.trunk_output])))
+
+    def test_evaluate_after_a_graph_break(self, model):
+        kept = Evaluating([model.stem, model.trunk_output])
+        kept.layers.train = torch.compiler.disable(kept.layers.train)
+        use(torch.compile(kept, backend="eager"))
+
+    def test_compile_two_models_of_one_class(self, model):
+        other = copy.deepcopy(model).eval()
+        nn.init.ones_(other.fc.weight)
+        for each in model, other:
+            use(CONVERSIONS["compile"](each).eval())
+
+    def test_compile_the_method_of_a_deleted_model(self, model):
+        use(CONVERSIONS["compile"](copy.deepcopy(model).eval().forward))
+
+    def test_export_strictly(self, model):
+        use(torch.export.export(model, (images(),), strict=True).module())
+
+    def test_trace_symbolically(self, model):
+        use(torch.fx.symbolic_trace(model).eval())
+
+    def test_put_in_a_script_module(self, model):
+        class Scripted(torch.jit.ScriptModule):
+            def __init__(self):
+                super().__init__()
+                self.model = model
+
+            @torch.jit.script_method
+            def forward(self, pixels):
+                return self.model(pixels)
+
+        use(Scripted())
 
 
 class TestOpenClip:
