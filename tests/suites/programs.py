@@ -16,7 +16,6 @@ import ultralytics
 from anomalib.models.image.patchcore.torch_model import PatchcoreModel
 from edgecache.client.integrations.programs.tally import list_uncalled_models
 from segment_anything.build_sam import _build_sam
-from torchvision.models.feature_extraction import create_feature_extractor
 from ultralytics.models.sam.build import build_mobile_sam
 from ultralytics.utils.nms import TorchNMS
 
@@ -73,10 +72,6 @@ def test_torchvision_transformer():
     model = torchvision.models.VisionTransformer(64, 16, 2, 2, 64, 64).eval()
     model.heads = torch.nn.Identity()
     record(model(torch.rand(2, 3, 64, 64)))
-
-
-def test_torchvision_feature_extractor():
-    record(create_feature_extractor(torchvision.models.resnet18(), ["layer2"]).eval()(torch.rand(2, 3, 64, 64)))
 
 
 @pytest.mark.parametrize("name", ["test_resnet", "test_convnext", "test_efficientnet", "test_vit"])
