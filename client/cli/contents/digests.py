@@ -34,9 +34,9 @@ from ..support.other_models import OtherModels, describe_other_models
 from ..support.other_sites import LOCAL_COPIES, explain_pending_deletes, has_cloud
 from ..support.outputs import STANDARD_OUTPUT, open_safetensors, write_npy, write_safetensors
 from ..support.reporter import Reporter
-from ..support.terminal import Row, features_to_row, say
+from ..support.terminal import Row, features_to_row, name_tier, say
 from .digest_lists import find_digests, parse_digest_list
-from .short_digests import describe_refused_delete, describe_unusable
+from .short_digests import describe_no_match, describe_refused_delete, describe_unusable
 
 if TYPE_CHECKING:
     from ....protocol.features import Features
@@ -55,6 +55,7 @@ async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache get`: look up features by digest and optionally write them to a file."""
     targets = await _resolve_targets(arguments.digests)
     problems = await _expand_targets(cache, arguments, targets)
+    is_cloud_unsearched = NO_MATCH in problems.values() and await has_cloud(cache)
     output: str | None = arguments.output
     is_single = len(targets) == 1 and output is not None
     is_npy = is_single and not str(output).endswith(".safetensors")
@@ -68,6 +69,10 @@ async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:
     with reporter, ExitStack() as files:
         add: Callable[[str, Features], None] | None = None
         async for name, features, is_conclusive in _fetch_features(cache, targets):
+            if problems.get(name) == NO_MATCH:
+                fields = {"asked": name, "found": False, "detail": NO_MATCH}
+                reporter.add_failure(fields, name, describe_no_match(name, has_cloud=is_cloud_unsearched))
+                continue
             if features is None:
                 reason = "features not found" if is_conclusive else "a node that may have the features is unresponsive"
                 if is_conclusive and (digest := targets[name]) and (models := await other_models.find(digest)):
@@ -92,6 +97,7 @@ async def has(cache: CommandClient, arguments: argparse.Namespace) -> int:
     """Run `edgecache has`: report whether any node has features for each digest."""
     targets = await _resolve_targets(arguments.digests)
     problems = await _expand_targets(cache, arguments, targets)
+    is_cloud_unsearched = NO_MATCH in problems.values() and await has_cloud(cache)
     missing, other_models = 0, OtherModels(cache)
     with Reporter(as_json=arguments.json, names=map(_shown_name, targets)) as reporter:
         async with aclosing(_request_each(cache, targets, cache.held)) as results:
@@ -101,7 +107,8 @@ async def has(cache: CommandClient, arguments: argparse.Namespace) -> int:
                 if location is not None:
                     answer = f"yes  {location.source} of {location.node}"
                     fields = {"asked": name, "found": True, **asdict(location)}
-                    row = row._replace(detail=answer, encoder=location.encoder)
+                    detail = f"yes  {name_tier(str(location.source))} {location.node}"
+                    row = row._replace(detail=detail, encoder=location.encoder)
                     reporter.add_success(fields, f"{name}  {answer} by {location.encoder}", row)
                 elif digest := targets[name]:
                     reporter.add_success({"asked": name, "found": False}, f"{name}  no", row)
@@ -110,7 +117,7 @@ async def has(cache: CommandClient, arguments: argparse.Namespace) -> int:
                 elif problems.get(name) == NO_MATCH:
                     fields = {"asked": name, "found": False, "detail": NO_MATCH}
                     reporter.add_success(fields, f"{name}  no", row._replace(digest=name))
-                    reporter.add_note(name, NO_MATCH)
+                    reporter.add_note(name, describe_no_match(name, has_cloud=is_cloud_unsearched))
                 else:
                     _report_failure(reporter, name, targets, "found", "", problems)
     return NOT_FOUND if problems else _exit_status(targets, missing)

@@ -19,12 +19,14 @@ from ....protocol.errors import EdgeCacheError, InvalidValue
 from ....protocol.keys import digest_of, is_digest
 from ....protocol.labels import parse_label_query
 from ....protocol.names import is_name
+from ....protocol.short_digests import Outcome
 from ... import similarity
 from ...arguments import digest_bytes
 from ...client import get_core
 from ...images.files import Unreadable, are_all_missing, find_images, is_file
 from ...references import expand_short_digests, means_short_digest
 from ...transports.default_encoder import EncoderName
+from ..contents.short_digests import describe_no_match
 from ..indexing.encode import attribute_errors_to
 from ..support.absent_members import report_incomplete
 from ..support.concurrency import RetryPolicy
@@ -32,6 +34,7 @@ from ..support.formatting import NOT_FOUND, fail, warn
 from ..support.inputs import OversizedFile, hash_file, read_file
 from ..support.label_text import NO_LABEL, abbreviate_path, describe_label, describe_name, format_label, label_to_dict
 from ..support.other_models import OtherModels, suggest_models
+from ..support.other_sites import has_cloud
 from ..support.terminal import format_footer, format_table, is_terminal, say, short_digest
 from ..support.time_filters import explain_bare_date
 
@@ -253,6 +256,8 @@ async def _read_query(cache: Client, path: str) -> str | memoryview:
         return path
     if means_short_digest(path):
         expansion = (await RetryPolicy(cache).run(partial(expand_short_digests, get_core(cache), [path])))[path]
+        if expansion.outcome is Outcome.MISSING:
+            raise EdgeCacheError(f"{path}: {describe_no_match(path, has_cloud=await has_cloud(cache))}")
         if expansion.digest is None:
             raise EdgeCacheError(f"{path}: {expansion.problem}")
         return expansion.digest

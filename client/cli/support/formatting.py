@@ -87,20 +87,14 @@ def format_status(
     room: Mapping[str, Any] | None = None,
 ) -> list[str]:
     """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
-    node, hits = cluster["node"], stats["hits"]
+    node = cluster["node"]
     address = "a Unix socket" if _is_private(node) else node["http"] or node["peer"]
     states = Counter(_state_of(member, node) for member in cluster["members"])
     reasons = ", ".join(f"{reason} {count}" for reason, count in stats.get("evictions_by_reason", {}).items() if count)
-    sources = ", ".join(f"{source} {count}" for source, count in hits.items())
-    delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
-    more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
     return [
         escape_controls(f"{node['name']} ({str(node['id'])[:8]}) at {address}, cluster {node.get('cluster', '?')}"),
         escape_controls(f"members   {', '.join(f'{count} {state}' for state, count in sorted(states.items()))}"),
-        escape_controls(
-            f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}, "
-            f"encoded here {stats['encodes']}{more}, shared {stats['coalesced']}"
-        ),
+        *map(escape_controls, _format_requests(stats)),
         f"memory    {_format_usage(stats, count_features(stats, 'in_memory', stats['items']))}, "
         f"{stats['evictions']} evicted" + (f" ({reasons})" if reasons else ""),
         *_format_lower_tiers(stats),
@@ -114,6 +108,25 @@ def format_status(
         _format_releases(cluster),
         *_format_health(node, (fleet or {}).get("issues", []), has_cloud="cloud" in stats.get("tiers", ())),
     ]
+
+
+def _format_requests(stats: Mapping[str, Any]) -> list[str]:
+    """Return the counts of requests and encodes. A terminal gets two lines, because an encode is not an outcome."""
+    hits = stats["hits"]
+    sources = ", ".join(f"{source} {count}" for source, count in hits.items())
+    requests = f"requests  {stats['requests']}: hits {sum(hits.values())} ({sources}), misses {stats['misses']}"
+    delegated = {"by others": stats.get("delegated_out"), "for others": stats.get("delegated_in")}
+    more = "".join(f", {what} {count}" for what, count in delegated.items() if count)
+    encodes = f"here {stats['encodes']}{more}, shared {stats['coalesced']}"
+    if is_terminal():
+        return [requests, f"encoded   {encodes}"]
+    return [f"{requests}, encoded {encodes}"]
+
+
+def _count_entries(number: int) -> str:
+    if not is_terminal():
+        return _count(number, "feature")  # Programs parse this word.
+    return "1 entry" if number == 1 else f"{number} entries"
 
 
 def _is_private(node: Mapping[str, Any]) -> bool:
@@ -293,7 +306,7 @@ def _format_encoder(node: Mapping[str, Any]) -> list[str]:
 
 
 def _format_usage(tier: Mapping[str, Any], features: int) -> str:
-    return f"{format_size(tier['used_bytes'])} of {format_size(tier['capacity_bytes'])}: {_count(features, 'feature')}"
+    return f"{format_size(tier['used_bytes'])} of {format_size(tier['capacity_bytes'])}: {_count_entries(features)}"
 
 
 def _format_lower_tiers(stats: Mapping[str, Any]) -> list[str]:
@@ -316,7 +329,7 @@ def _format_lower_tiers(stats: Mapping[str, Any]) -> list[str]:
     if (cloud := tiers.get("cloud")) is not None:
         state = f"{cloud.get('trouble') or 'slow or unreachable'}: " if cloud.get("degraded") else ""
         waiting = cloud.get("uploads_waiting", cloud.get("queued", 0)) + stats.get("cloud_pending", 0)
-        uploads = f"{_count(cloud.get('uploads', 0), 'feature')} uploaded, {waiting} waiting"
+        uploads = f"{_count_entries(cloud.get('uploads', 0))} uploaded, {waiting} waiting"
         if missed := cloud.get("uploads_missed"):
             uploads += f", {missed} evicted first"
         lines.append(escape_controls(f"cloud     {state}{uploads}, {cloud['hits']} found there"))

@@ -61,10 +61,15 @@ class Row(NamedTuple):
     identity: EncoderIdentity | None = None
 
 
+def name_tier(source: str) -> str:
+    """Return the words that precede a node's name: "memory of" kiosk-1, but "peer" kiosk-1, which is the peer."""
+    return source if source == "peer" else f"{source} of"
+
+
 def features_to_row(features: Features, name: str, ms: float | None = None, output: str | None = None) -> Row:
     """Describe `features` for a terminal, with the latency and the file that they were written to, if given."""
     tokens, dim = features.array.shape
-    origin = "encoded on" if str(features.source) == "encoder" else f"from {features.source} of"
+    origin = "encoded on" if str(features.source) == "encoder" else f"from {name_tier(str(features.source))}"
     parts = [f"{tokens}×{dim} {features.codec}  {origin} {features.node}"]
     if features.converted_from is not None:
         parts.append(f"converted from {features.converted_from}")

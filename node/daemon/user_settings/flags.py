@@ -15,7 +15,7 @@ _T = TypeVar("_T")
 
 _EXAMPLES = [
     "edgecache-node --encoder dinov2-small",
-    "edgecache-node --cluster-key cluster.key --listen 0.0.0.0:7440",
+    "edgecache-node --encoder dinov2-small --cluster-key cluster.key --listen 0.0.0.0:7440",
     "edgecache-node --no-encoder --memory 256MiB --cloud s3://my-bucket/edgecache",
 ]
 # `--help` explains these and the group START, and only names the other flags.

@@ -5,7 +5,7 @@ import json
 import re
 import sys
 from itertools import cycle
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
@@ -17,8 +17,10 @@ from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.common.columns import shorten, text_width, wrap_lines
 from edgecache.node.api.http import entries
 from edgecache.node.monitoring.cloud_health import check_cloud
-from edgecache.protocol.keys import digest_of
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.listing import PREFIXES_MAX
+from edgecache.protocol.short_digests import NO_MATCH
 
 from tests.fakes import OWN
 
@@ -69,6 +71,48 @@ async def test_file_comes_first_with_a_short_digest(terminal, node, cluster):
         assert CAT not in output
 
 
+@pytest.mark.parametrize("command", ["get", "has"])
+async def test_peer_is_named_as_the_peer_only_on_a_terminal(terminal, run, node, cluster, command):
+    peer = await cluster.add_peer(node, "kiosk-1")
+    for digest in TWINS:
+        peer.store.put(payloads.encode(np.ones((4, 8), "f4"), FeatureKey(bytes.fromhex(digest), OWN)))
+    assert "peer kiosk-1" in (await terminal(command, TWINS[0]))[1]
+    assert "peer of kiosk-1" in (await run(command, TWINS[1]))[1]
+
+
+@pytest.mark.parametrize("command", ["get", "has"])
+async def test_miss_gets_only_the_advice_that_applies(terminal, run, monkeypatch, command):
+    short = CAT[:12]
+    assert (await terminal(command, short))[2].endswith(f"{short}: not cached\n")
+    assert "MD5" in (await terminal(command, CAT[:32]))[2]
+    assert NO_MATCH in (await run(command, short))[2]
+    assert json.loads((await terminal(command, short, "--json"))[1])[0]["detail"] == NO_MATCH
+    monkeypatch.setattr(digests, "has_cloud", AsyncMock(return_value=True))
+    assert "cloud" in (await terminal(command, short))[2]
+
+
+async def test_search_by_an_unknown_short_digest_says_not_cached(terminal):
+    assert "not cached" in (await terminal("similar", CAT[:12]))[2]
+
+
+async def test_status_counts_entries_and_encodes_apart_only_on_a_terminal(terminal, run):
+    await run("put", "cat.jpg")
+    shown = (await terminal("status"))[1]
+    assert "misses 1\nencoded   here 1, shared 0\n" in shown
+    assert ": 1 entry," in shown
+    piped = (await run("status"))[1]
+    assert "misses 1, encoded here 1, shared 0\n" in piped
+    assert ": 1 feature," in piped
+
+
+@pytest.mark.parametrize("command", ["key new cluster.key", "stop"])
+def test_ignored_options_are_accepted_but_not_in_the_help(command, capsys):
+    assert build_parser().parse_args([*command.split(), "--url", "unused"]).url == "unused"
+    with pytest.raises(SystemExit):
+        build_parser().parse_args([*command.split(), "--help"])
+    assert "--url" not in capsys.readouterr().out
+
+
 async def test_json_is_the_same_on_a_terminal(terminal, run):
     await run("put", "--label", "cat.jpg", LONG)
     for command in (["ls"], ["has", LONG], ["get", LONG], ["similar", "cat.jpg"]):
@@ -96,7 +140,7 @@ async def test_short_digest_selects_the_only_match(terminal, node):
     assert np.load("out.npy") == pytest.approx(2)
     status, output, errors = await terminal("has", TWINS[0][:12], "0123456789ab")
     assert (status, output.split()[:2]) == (1, [TWINS[0][:12], "yes"])
-    assert "0123456789ab: no image on the devices" in errors
+    assert "0123456789ab: not cached" in errors
     assert (await terminal("has", TWINS[0][:7]))[0] == 2
 
 
