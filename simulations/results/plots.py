@@ -176,6 +176,12 @@ def _plot_traffic(axis: Any, result: dict[str, Any], end: float) -> None:
         "upload for cloud inference":
             ([row["requests"] * baseline["uplink_up"] / requests for row in rows], _GRAY, ":"),
     }  # fmt: skip
+    if len(rows) == 1:  # Traffic is metered by the hour, so the curves of a shorter run would be flat.
+        for label, (values, color, _) in curves.items():
+            bars = axis.bar(textwrap.fill(label, 10), values[0] / 1e6 / edges[-1], color=color)
+            axis.bar_label(bars, fmt="%.1f")
+        axis.set(ylabel="MB per hour", title="Network traffic")
+        return
     for label, (values, color, style) in curves.items():
         if any(values):
             rates = np.array(values, float) / 1e6 / np.diff(edges)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.simulations import cli, outputs
+from edgecache.simulations.results.report import format_report
 from edgecache.simulations.scenario import SCENARIOS, load_scenario
 
 SHORT = ["--devices", "3", "--hours", "0.03", "--quiet"]
@@ -36,6 +37,14 @@ def test_the_table_has_sources_latency_and_costs(tmp_path: Path, capsys: pytest.
     assert len(result["by_hour"]) == 1
     assert "hour  requests" not in output.out
     assert len(result["by_device"]) == 3
+
+
+def test_only_a_terminal_omits_counts_of_zero(tmp_path: Path) -> None:
+    out = tmp_path / "run.json"
+    assert cli.main(["cluster", "--scenario", "retail", *SHORT, "--json", str(out)]) == 0
+    result = json.loads(out.read_text()) | {"delegated": 1, "fetched_ahead": {"all": 0, "in_time": 0}}
+    assert ": 1 encode delegated\n" in format_report(result, for_terminal=True)
+    assert ": 1 encodes delegated, 0 of 0 prefetches used\n" in format_report(result)
 
 
 def test_a_flag_or_a_table_gives_the_figures_of_the_link(tmp_path: Path) -> None:
