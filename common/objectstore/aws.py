@@ -69,9 +69,9 @@ def load_s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[
     provider = None if has_keys else _create_provider(environment, profile, explicit_name)
     if not has_credentials and provider is None and _is_true(environment, "AWS_EC2_METADATA_DISABLED"):
         raise InvalidValue("no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE")
-    return _region_and_endpoint(
-        environment, profile
-    ) if explicit_name is not None or provider is not None else {}, provider
+    if explicit_name is None and provider is None:
+        return {}, None
+    return _region_and_endpoint(environment, profile), provider
 
 
 def discover_region(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str | None:

@@ -1,1 +1,1 @@
-"""Eviction policies for the memory and disk tiers. Start with `policy.py`, which defines the interface and terms."""
+"""Eviction policies for the memory tier. Start with `policy.py`, which defines the interface and terms."""

@@ -158,7 +158,7 @@ class MissHandler:
     def keep(self, found: FoundFeatures, request: Request) -> None:
         """Cache another member's result. If it is new, upload it too: that member may have no cloud, or may leave."""
         # A worker replicates its result before it responds, so the search may find a replica first, even on this node.
-        is_new = found.was_delegated or (request.awaits_member and found.source not in (Source.ENCODER, Source.CLOUD))
+        is_new = found.was_delegated or (request.awaits_member and found.is_cluster_hit)
         is_cached = self._is_worth_caching(found, request.since)
         if is_cached:
             hints = request.options.hints._replace(cost_ms=1000 * (self._now() - request.started))
@@ -166,7 +166,7 @@ class MissHandler:
                 self._writer.store(found.payload, request.started, hints=hints)
             else:
                 self._writer.store_hits([found.payload], request.started, hints, request.options.is_awaited)
-        if is_new and not (found.was_delegated and found.source is Source.PEER):  # The encode was this node's own.
+        if is_new and not found.is_hit_on_worker:  # The encode was this node's own.
             self._observer.on_stored(request.key, is_from_peer=False)
         if is_new and found.converted_from is None and (is_cached or request.key.packed in self._store):
             self._store.cloud.add_fill(found.payload, is_delegated=True)

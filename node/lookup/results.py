@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from ...compat import StrEnum
-from ...protocol.features import Features
+from ...protocol.features import Features, Source
 from ...protocol.payload import NO_ENTRY_VERSION, EntryVersion
 from ..eviction.policy import NO_HINTS, EvictionHints
 from ..tiers.tiered_store import IsAwaited, never_awaited
 from .tickets import INTERACTIVE, Ticket
 
 if TYPE_CHECKING:
-    from ...protocol.features import Source
     from ...protocol.keys import EncoderIdentity, FeatureKey
     from ...protocol.payload import Payload
     from ..peers.deadline import Deadline
@@ -97,3 +96,13 @@ class FoundFeatures(msgspec.Struct, frozen=True):
         payload = self.payload
         old = None if self.converted_from is None else str(self.converted_from)
         return Features(payload, payload.key, payload.fidelity, payload.codec.label, self.source, self.node, old)
+
+    @property
+    def is_cluster_hit(self) -> bool:
+        """Whether the features came from the memory or disk of this node or a peer."""
+        return self.source not in (Source.ENCODER, Source.CLOUD)
+
+    @property
+    def is_hit_on_worker(self) -> bool:
+        """Whether the member that was sent the image already had its features, and so encoded nothing."""
+        return self.was_delegated and self.source is Source.PEER

@@ -158,11 +158,11 @@ class HistoryChecker:
         A disk that was out of order has missed writes too, even if its node has not. A node that started without
         that disk cannot tell which ones, so it may lose any encoder whose tombstones were then discarded.
         """
-        discardable = [each for each in workload.writes[first_write:] if each[1].started_at <= discardable_until]
+        discardable = [each for each in workload.writes[first_write:] if each.write.started_at <= discardable_until]
         for device, node in enumerate(self._cluster.nodes):
-            unsaved = [each for each in discardable if workload.had_bad_disk(device, each[1].started_at)]
+            unsaved = [each for each in discardable if workload.had_bad_disk(device, each.write.started_at)]
             if unsaved and device in self._fleet.started_without_log:
-                unsaved = [each for each in workload.writes if each[1].started_at <= discardable_until]
+                unsaved = [each for each in workload.writes if each.write.started_at <= discardable_until]
             self._fleet.started_without_log.discard(device)
             encoders = {encoder for encoder, _ in unsaved}
             if (missed := node.order.outbox.missed.pack()) != self._missed.get(device, [0]):
