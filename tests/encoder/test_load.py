@@ -19,9 +19,11 @@ def test_custom_factory_is_called(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert load("module:some_users_encoder:make").shape == (1, 2)
 
 
-@pytest.mark.parametrize("source", ["no.such.module:make", "json:no_such_factory"])
-def test_a_missing_module_or_factory_is_named(source: str) -> None:
-    with pytest.raises(InvalidValue, match="no"):
+@pytest.mark.parametrize(
+    ("source", "name"), [("no_such_module:make", "no_such_module"), ("json:no_such_factory", "no_such_factory")]
+)
+def test_a_missing_module_or_factory_is_named(source: str, name: str) -> None:
+    with pytest.raises(InvalidValue, match=name):
         load(f"module:{source}")
 
 

@@ -42,7 +42,16 @@ def test_lengths_past_the_limits_are_refused(lengths: tuple[int, int]) -> None:
         wire.decode_lengths(wire.LENGTHS.pack(*lengths))
 
 
-@pytest.mark.parametrize("head", [b"", b"\xc1", b"\x80", b"\x81\xa4type\xa5other", b"junk"])
-def test_invalid_header_is_rejected(head: bytes) -> None:
-    with pytest.raises(ValueError, match=r".+"):
+@pytest.mark.parametrize(
+    ("head", "cause"),
+    [
+        (b"", "truncated"),
+        (b"\xc1", "invalid opcode"),
+        (b"\x80", "missing required field `type`"),
+        (b"\x81\xa4type\xa5other", "Invalid value 'other'"),
+        (b"junk", "got `int`"),
+    ],
+)
+def test_invalid_header_is_rejected(head: bytes, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
         wire.decode_message(head)

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import Client
+from edgecache.client.client import get_core
 from edgecache.client.video.frame_reuse import shared_key_frames
 from edgecache.client.video.frame_reuse.distance import SIDE, Thumbnail
+from edgecache.client.video.frame_reuse.key_frames import KeyFrameStore
 from edgecache.client.video.frame_reuse.shared_key_frames import (
     KEYS_MAX,
     KeyFrame,
@@ -19,6 +21,7 @@ from edgecache.client.video.frame_reuse.shared_key_frames import (
     merge_records,
     select_comparable,
 )
+from edgecache.client.video.frame_reuse.thumbnails import make_thumbnail
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.client.video.films import CORRIDOR, STREET
@@ -80,18 +83,17 @@ async def test_first_check_detects_a_false_record(connect: Connect, node: LocalN
     """The shared record claims that the corridor's image has the features of the street."""
     cache = await connect(node, **MINE)
     street = await cache.encode(STREET)
-    camera = cache.stream("corridor")
-    await camera.encode(capture(CORRIDOR))
-    part = camera._shared
-    assert part is not None
-    part._pending = {
-        f"{street.key.digest.hex()} {name.partition(' ')[2]}": pixels for name, pixels in part._pending.items()
-    }
-    await part.close()
+    core = get_core(cache)
+    store = KeyFrameStore(core.pipeline, core.options.for_read)
+    thumbnail = await make_thumbnail(capture(CORRIDOR))
+    name = entry_name(KeyFrame(street.key.digest, thumbnail))
+    await store.put_thumbnail(street.key.digest, street.key.encoder, name, thumbnail.pixels)
+    await store.put_record("corridor", street.key.encoder, [name])
     other = (await connect(node, **MINE)).stream("corridor")
     for _ in range(20):
         result = await other.encode(capture(CORRIDOR))
         assert np.abs(result.array - encode(CORRIDOR)).max() < 5
+    assert other.stats.broken == 1
 
 
 async def test_deleted_features_are_encoded_again(connect: Connect, node: LocalNode) -> None:
