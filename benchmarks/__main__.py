@@ -1,4 +1,4 @@
-"""Compares each operation of a lone node with Redis and diskcache, and writes the tables into docs/benchmarks.md."""
+"""Compares each operation of a lone node with Redis and diskcache, and writes the tables into benchmarks/README.md."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.node import operations
 from benchmarks.support import images, report, servers
 
-DOCUMENT = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+DOCUMENT = Path(__file__).with_name("README.md")
 
 
 def main() -> None:

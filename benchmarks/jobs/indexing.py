@@ -1,4 +1,4 @@
-"""Measures indexing with pooled `dinov2-small`, beside the usual script and ONNX Runtime. Writes docs/benchmarks.md.
+"""Measures indexing with pooled `dinov2-small`, beside the usual script and ONNX Runtime. Writes benchmarks/README.md.
 
     python -m benchmarks.jobs.indexing [--quick] [--print] [--rounds N] [--usual-python PYTHON]
 
@@ -183,7 +183,7 @@ def measure(usual_python, count=None, rounds=ROUNDS) -> cpu_tables.Column:
             files = count or kind.files
             times_s = time_indexing(contenders, kind, files, rounds)
             cells = {name: f"{1000 * median(values) / files:,.0f} ms" for name, values in times_s.items()}
-            figures[f"**{kind.name}**"] = cells["edgecache"]
+            figures[f"**{kind.name}, edgecache**"] = cells["edgecache"]
             for name in scripts:
                 speedup = describe_speedup(times_s["edgecache"], times_s[name])
                 figures[f"{kind.name}, {name}"] = f"{cells[name]}, {speedup}"

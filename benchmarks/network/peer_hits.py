@@ -2,7 +2,7 @@
 
     python -m benchmarks.network.peer_hits [--encoders SPEC ...] [--count N] [--bin DIR]
 
-Two nodes with one inference thread each share an imitated link. One gets VGA photographs, of which the other holds
+Two nodes with one inference thread each share an emulated link. One gets VGA photographs, of which the other holds
 every second one. `onnx` stands for a float32 export of dinov2-small. Use an idle machine, because an encoder that has
 to share its core gets less far before the features arrive.
 """
@@ -81,16 +81,15 @@ def measure_request(lab: Lab, image: bytes) -> tuple[Response, float]:
 
 
 def measure_link(lab: Lab, images: Iterator[bytes], count: int) -> list[str]:
-    held = [next(images) for _ in range(count)]
-    for image in held:
-        assert encode_locally(lab, HOLDER, image)
     encodes_s: list[float] = []
     hits_s: list[float] = []
     latencies_s: list[float] = []
-    for image in held:
+    for _ in range(count):
         response, cpu_s = measure_request(lab, next(images))
         assert response.source == "encoder", response.source
         encodes_s.append(cpu_s)
+        image = next(images)
+        assert encode_locally(lab, HOLDER, image)  # Any earlier, and a repair would copy it to the reader.
         response, cpu_s = measure_request(lab, image)
         if response.source == "peer":
             hits_s.append(cpu_s)

@@ -1,4 +1,4 @@
-"""Measures six nodes with a cluster key on imitated links, beside redis-py and no cache. This needs root.
+"""Measures six nodes with a cluster key on emulated links, beside redis-py and no cache. This needs root.
 
     python -m benchmarks.network.radio [--jobs JOB ...] [--links LINK ...] [--tasks TASK ...] [--bin DIR ...]
 

@@ -1,4 +1,4 @@
-"""Runs real nodes with a cluster key on an imitated radio. This needs root, iproute2 and a C compiler.
+"""Runs real nodes with a cluster key on an emulated radio. This needs root, iproute2 and a C compiler.
 
 Each device is a network namespace whose only interface is a tap. `radio_air.c` carries the frames between the taps, so
 the kernel's TCP sees the delays and losses, and nothing leaves the machine. Devices use CUBIC, as boards do.

@@ -24,8 +24,8 @@ from benchmarks.support.servers import wait_for_shared_memory
 DIM, BATCH, ROUNDS = 768, 32, 22  # The first round warms up.
 CALLS = {1: 128, 196: 32}  # Per round, by the number of tokens.
 MODEL_S = 0.005
-_TITLE = "CPU time of client and servers per call, in µs (lower is better)"
-_HEADINGS = ("Operation", "Features", "edgecache", "redis-py", "diskcache", "÷ redis-py", "÷ diskcache")
+_TITLE = "CPU time of client and servers per call, in µs, and edgecache's speedup"
+_HEADINGS = ("Operation", "Features", "edgecache", "redis-py", "diskcache", "Against redis-py", "Against diskcache")
 
 
 @dataclass
@@ -128,8 +128,14 @@ def _peer_rows(rivals: list[Store]) -> Iterator[Sequence[str]]:
             array = _features(tokens)  # Equal arrays would travel as deltas once the link has seemed slow.
             writer.put_many((key, np.roll(array, number, axis=1)) for number, key in enumerate(keys))
             remote = [key for key in keys if ours.client.held(key).source == "peer"]
-            yield _tier_row("peer", tokens, ours, rivals, remote[: ROUNDS * calls])
-        yield _measure("Miss, two nodes", 1, [ours, *rivals], lambda store, key: store.get(key), _keys("absent", 1))
+            yield _omit_diskcache(_tier_row("peer", tokens, ours, rivals, remote[: ROUNDS * calls]))
+        row = _measure("Miss, two nodes", 1, [ours, *rivals], lambda store, key: store.get(key), _keys("absent", 1))
+        yield _omit_diskcache(row)
+
+
+def _omit_diskcache(row: Sequence[str]) -> Sequence[str]:
+    """diskcache has no peers, so its cells would compare a local read with a fetch over the network."""
+    return ["" if "diskcache" in heading else cell for heading, cell in zip(_HEADINGS, row, strict=True)]
 
 
 def _tier_row(tier: str, tokens: int, ours: Store, rivals: list[Store], keys: list[str]) -> Sequence[str]:
@@ -153,7 +159,12 @@ def _measure(
             samples.append(1e6 * (time.process_time() + store.server_cpu_s() - before) / count)
             del results
     ours, *others = (median(samples[1:]) for samples in times)
-    return title, f"{tokens} × {DIM}", *(f"{us:,.1f}" for us in (ours, *others)), *(f"{ours / us:.2f}" for us in others)
+    return (
+        title,
+        f"{tokens} × {DIM}",
+        *(f"{us:,.1f}" for us in (ours, *others)),
+        *(f"{us / ours:.2f}×" for us in others),
+    )
 
 
 def _added_latency(stores: list[Store], photo: bytes, folder: Path) -> Table:

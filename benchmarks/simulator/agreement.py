@@ -11,7 +11,7 @@ Two clusters of three nodes store small entries in a small memory: pooled vector
 function, which vary in size. Their access logs are replayed as a user would, without a model or the nodes' IDs.
 
 Finally, two sites share a bucket (`agreement_sites.py`), and slow devices use a faster helper (`agreement_helper.py`).
-Six devices also share an imitated radio, which needs root (`agreement_radio.py`).
+Six devices also share an emulated radio, which needs root (`agreement_radio.py`).
 """
 
 from __future__ import annotations
@@ -307,7 +307,7 @@ def main() -> None:
 
 
 def check_radios(seconds: float, seed: int) -> None:
-    """Print the rows for each imitated radio, and fail if a prediction is too far off."""
+    """Print the rows for each emulated radio, and fail if a prediction is too far off."""
     if os.geteuid():
         raise SystemExit("the radio was not compared, because it needs root; run `--only radio` as root")
     failed = []

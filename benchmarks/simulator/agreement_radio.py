@@ -1,4 +1,4 @@
-"""Sends the same requests to six real nodes on an imitated radio, and to simulated ones. This needs root.
+"""Sends the same requests to six real nodes on an emulated radio, and to simulated ones. This needs root.
 
 The replay gets only what a user would give it: the requests, the inference time and the link. `agreement.py` prints
 the results.

@@ -1,4 +1,4 @@
-"""An imitated SD card: real ext4 on a loop device, whose backing file `card_server.py` serves slowly.
+"""An emulated SD card: real ext4 on a loop device, whose backing file `card_server.py` serves slowly.
 
 It needs Linux, root, /dev/fuse and mkfs.ext4. *Card time* is the sum of the modeled delays, so it barely depends on the
 machine or its load.

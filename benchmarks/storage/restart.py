@@ -6,7 +6,7 @@
 One client requests 151 KB features by digest in a closed loop, and puts them on a miss. `--kill` stops the node with
 SIGKILL instead of SIGTERM. A hit is a response from memory or disk.
 
-`--card` instead measures the boot of a full cache from an imitated SD card. It needs root and 5 GB in /var/tmp.
+`--card` instead measures the boot of a full cache from an emulated SD card. It needs root and 5 GB in /var/tmp.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The `--card` part of `benchmarks.storage.restart`: a real node boots from a full cache on an imitated SD card.
+"""The `--card` part of `benchmarks.storage.restart`: a real node boots from a full cache on an emulated SD card.
 
 The real disk tier fills the card on virtual time. It then stores an entry per second between random hits for hours, and
 loses power when the saved index is most outdated, which is just before a save. Finally, the node clears the cache while

@@ -1,4 +1,4 @@
-"""The tables of docs/benchmarks.md that have a column per CPU. A run replaces only the column of its own machine."""
+"""The published tables that have a column per CPU. A run replaces only the column of its own machine."""
 
 from __future__ import annotations
 
