@@ -33,8 +33,8 @@ ROOT = Path(__file__).parents[4]
 def test_documented_file_overrides_the_command_line(tmp_path: Path) -> None:
     text = re.search(r"```toml\n(.*?)```", (ROOT / "docs/video.md").read_text(), re.S)[1]
     assert {each.name: each.settings for each in read_cameras(write_config(tmp_path, text), DEFAULTS)} == {
-        "yard": WatchSettings(1, 0.9, True, False),
-        "door": WatchSettings(0.5, 0.9, False, False, True),
+        "yard": WatchSettings(1, 0.95, True, False),
+        "door": WatchSettings(0.5, 0.95, False, False, True),
     }
 
 
