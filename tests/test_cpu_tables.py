@@ -1,10 +1,9 @@
 """A benchmark replaces only its own machine's column, and the README quotes published figures."""
 
-import re
-
 import pytest
 
 from benchmarks.support.cpu_tables import ROOT, UNMEASURED, name_machine, read_columns, write_column
+from benchmarks.support.report import split_document
 
 WRITER = "python -m benchmarks.example"
 
@@ -38,17 +37,8 @@ def test_machines_of_one_name_differ_by_instruction_set_and_cores():
     assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC, 4 × AVX512-VNNI"
 
 
-def read_section(path, anchor):
-    for section in re.split(r"^#+ ", (ROOT / path).read_text(encoding="utf-8"), flags=re.M):
-        heading = section.partition("\n")[0]
-        if re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") == anchor:
-            return section
-    pytest.fail(f"{path} has no section #{anchor}")
-
-
-def test_results_in_the_readme_appear_in_the_sections_that_they_link_to():
-    rows = re.findall(r"^\| \[.*?\]\((.*?)#(.*?)\).*?\|(.*)", read_section("README.md", "edgecache"), re.M)
-    assert rows
-    number = re.compile(r"\d+(?:[.,]\d+)*")
-    for path, anchor, results in rows:
-        assert set(number.findall(results)) <= set(number.findall(read_section(path, anchor))), anchor
+def test_readme_has_the_table_that_its_benchmark_published():
+    writer = "benchmarks.network.headline"
+    table = split_document(ROOT / "README.md", writer)[1].strip()
+    assert " ms |" in table
+    assert table in split_document(ROOT / "docs/benchmarks.md", writer)[1]
