@@ -186,12 +186,16 @@ class HistoryChecker:
         for node in self._fleet.running_nodes():
             if node.store.sweeps.active:  # A test may have slowed the sweeps down.
                 await aio.wait_for(node.store.sweeps.wait_until_erased(), SETTLE_S)
+        lost_puts = {value for history in workload.histories.values() for value in history.find_lost_puts(current)}
         retired = set(range(len(self._cluster.nodes))).difference(self._fleet.running_devices())
         for name, content in self._fleet.files(without=retired):
             if name in self._fleet.bucket.objects and faults.has_lost_cloud_changes():
                 workload.skip("erasure of an object after all disks failed")
                 continue
-            if replaced := values_in(content) - current:
+            replaced = values_in(content) - current
+            if replaced and replaced <= lost_puts and name in self._fleet.bucket.objects:
+                workload.skip("erasure of a lost put that a fill must not replace in the bucket")
+            elif replaced:
                 write = next(write for write in workload.all_writes() if write.value in replaced)
                 workload.report(None, f"not erased: {name} still contains ({write})")
 

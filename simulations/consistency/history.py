@@ -150,6 +150,14 @@ class History:
         ordered = [write for write in self._winners() if not write.is_fill]
         return bool(ordered) and all(write.replicas for write in ordered)
 
+    def find_lost_puts(self, values: Collection[int | None]) -> set[int]:
+        """Return the values of the puts that no write has replaced, if they may be lost and `values` has a fill."""
+        is_filled = any(write.is_fill and write.value in values for write in self.writes)
+        if self._is_put_held() or not is_filled:
+            return set()
+        puts = [write for write in self._winners() if not write.is_fill and not write.replicas]
+        return {put.value for put in puts if put.value is not None}
+
     def retainable(self, values: list[int | None]) -> set[int | None]:
         """Return the values that may remain in storage while the settled cluster returns `values`."""
         return {*values, *(write.value for write in self._winners() if write.is_fill or write.is_forgotten)}
