@@ -103,14 +103,15 @@ def main() -> int:
     if "transformers" in suites:
         os.environ["TESTS_TRANSFORMERS_SOURCE"] = str(download_transformers(directory))
     faults = []
-    with tempfile.TemporaryDirectory() as data:
-        nodes = Nodes(Path(data))
-        try:
-            node = nodes.start("--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0", "--memory", "1GiB")
-            for suite in suites:
+    for suite in suites:
+        # Each suite gets its own node, because together they have more models than a cluster accepts.
+        with tempfile.TemporaryDirectory() as data:
+            nodes = Nodes(Path(data))
+            try:
+                node = nodes.start("--no-encoder", "--no-mdns", "--peer-listen", "127.0.0.1:0", "--memory", "1GiB")
                 faults += check_suite(suite, directory, options, node.url)
-        finally:
-            nodes.kill_all()
+            finally:
+                nodes.kill_all()
     print(*faults, f"{len(faults)} faults; the logs are in {directory}", sep="\n")
     return 1 if faults else 0
 
