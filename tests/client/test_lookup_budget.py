@@ -54,5 +54,5 @@ def test_cached_function_sends_its_time_with_the_lookup_and_the_claim(url, monke
         lookups = watch(monkeypatch, messages, "ClientLookup")
         claims = watch(monkeypatch, ClaimRequest, "__init__")
         embed("second")
-    sent = [lookups.call_args.args[-2], claims.call_args.kwargs["model_ms"]]
+    sent = [messages.ClientLookup(*lookups.call_args.args).model_ms, claims.call_args.kwargs["model_ms"]]
     assert sent == pytest.approx([100_000, 100_000], rel=0.2)

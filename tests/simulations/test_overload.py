@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import math
-from contextlib import asynccontextmanager
 
 import pytest
 from edgecache.compat import aio
@@ -13,47 +12,10 @@ from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol.errors import ClusterOverloaded, EncoderOverloaded, EncoderUnavailable
 from edgecache.protocol.features import Source
 from edgecache.protocol.messages import CAPABILITIES, DELTA, PATIENCE, ZSTD
-from edgecache.simulations.cluster import Cluster
-from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from benchmarks.cluster.overload import run_cameras
-
-ENCODE_S = 0.5
-# Whether each device has an encoder, and the devices that the cameras use.
-FLEETS = {
-    "alone": ([True], [0]),
-    "three": ([True] * 3, [0, 1, 2]),
-    "one entrance": ([True] * 3, [0]),
-    "server": ([False, True], [0]),
-}
-
-
-@asynccontextmanager
-async def start(*have_encoders, **options):
-    """Start devices whose encoders know their speed."""
-
-    def create_encoder(index):
-        return DeviceEncoder(FeatureModel(4, 8), ENCODE_S) if have_encoders[index] else None
-
-    async with Cluster(len(have_encoders), encoder=create_encoder, **{"is_secured": True, **options}) as cluster:
-        for index, number in itertools.product(range(len(have_encoders)), range(4)):
-            if have_encoders[index]:
-                await send(cluster, index, b"warm %d %d" % (index, number), scope=LookupScope.LOCAL)
-                cluster.encoders[index].encoded.clear()
-        yield cluster
-
-
-def send(cluster, device, image, patience_s=math.inf, **options):
-    needed_by = asyncio.get_running_loop().time() + patience_s
-    lookup = cluster.nodes[device].lookup
-    return asyncio.ensure_future(lookup.get(cluster.key(image), image, needed_by=needed_by, **options))
-
-
-def fill_queue(cluster, device, count=4):
-    return asyncio.gather(
-        *(send(cluster, device, b"%d %d" % (device, number), scope=LookupScope.LOCAL) for number in range(count))
-    )
+from tests.simulations.timed_encoders import ENCODE_S, FLEETS, fill_queue, send, start
 
 
 async def overload(cluster, entrances, load, *, patience_s, is_named=True, results=48, response_s=0, **options):

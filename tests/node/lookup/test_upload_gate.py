@@ -13,7 +13,7 @@ from edgecache.protocol.messages import ARRIVING_IMAGES_MAX
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from benchmarks.cluster.overload import run_cameras
-from tests.simulations.test_overload import ENCODE_S, FLEETS, fill_queue, send, start
+from tests.simulations.timed_encoders import ENCODE_S, FLEETS, fill_queue, send, start
 
 UPLOAD_S = 0.05
 

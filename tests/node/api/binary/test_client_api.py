@@ -11,7 +11,7 @@ from edgecache.protocol.errors import EncoderOverloaded
 from msgspec.structs import replace
 
 from tests.fakes import OWN
-from tests.node.api.http.test_overload import occupy
+from tests.node.api.busy_encoder import occupy
 from tests.spies import watch
 from tests.system.nodes import Nodes, until
 

@@ -17,29 +17,11 @@ from edgecache.protocol.http import (
 from tests.client.video.films import CORRIDOR, film
 from tests.cluster import wait_until
 from tests.fakes import FakeTier
+from tests.node.api.busy_encoder import image, occupy, queue_of
 from tests.node.lookup.helpers import KEY, PAYLOAD, tier_with
 from tests.spies import watch
 
 MIB = 1024 * 1024
-
-
-def image(name, nbytes=0):
-    return (b"\xff\xd8\xff " + name).ljust(nbytes, b"\0")
-
-
-def queue_of(node):
-    return node.encoders.local.find_queue(node.versions.registry.own.digest)
-
-
-async def occupy(node, send):
-    """Make the encoder look as if it took 100 s, and return a request that holds its only lane."""
-    for _ in range(9):
-        queue_of(node).costs.record_encode(100, 0)
-    node.encoder.lanes = 1
-    node.encoder.gate.clear()
-    running = asyncio.ensure_future(send(image(b"running")))
-    await wait_until(lambda: queue_of(node).depth == 1)
-    return running
 
 
 @pytest.mark.parametrize("path", ["/v1/features", "/v1/similar"])
