@@ -106,11 +106,12 @@ async def test_status_counts_entries_and_encodes_apart_only_on_a_terminal(termin
 
 
 @pytest.mark.parametrize("command", ["key new cluster.key", "stop"])
-def test_ignored_options_are_accepted_but_not_in_the_help(command, capsys):
+def test_ignored_options_are_accepted_and_take_one_line_of_the_help(command, capsys):
     assert build_parser().parse_args([*command.split(), "--url", "unused"]).url == "unused"
     with pytest.raises(SystemExit):
         build_parser().parse_args([*command.split(), "--help"])
-    assert "--url" not in capsys.readouterr().out
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if "--url" in line]
+    assert line.startswith("Accepted but ignored: --url, ")
 
 
 async def test_json_is_the_same_on_a_terminal(terminal, run):
