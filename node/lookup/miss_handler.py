@@ -192,7 +192,7 @@ class MissHandler:
         return await self._delegator.encode(request, state.image, local=local, is_leased=is_leased)
 
     async def _encode(self, state: RaceState, ticket: Ticket) -> FoundFeatures:
-        """Encode the image locally, and then quantize, store and, unless the scope is local, replicate its features.
+        """Encode the image here and store its quantized features. Replicate them unless the scope is local.
 
         Features that `FillGate` rejects are returned, but not stored.
         """

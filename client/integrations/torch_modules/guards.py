@@ -19,7 +19,7 @@ class Guards:
     """
 
     def __init__(self, root: object = None) -> None:
-        """The attributes of `root` are read through a weak reference, so that it may own these guards."""
+        """Refer to `root` weakly, so that it can own these guards without a reference cycle."""
         self._proxies = {} if root is None else {id(root): weakref.proxy(root)}
         self._empty: list[Collection[Any]] = []
         self._collections: list[Collection[Any]] = []
