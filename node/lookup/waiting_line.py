@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import statistics
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 from ...common.bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
     from random import Random
 
     from .tickets import Callers, Ticket
@@ -164,17 +164,20 @@ class WaitingLine:
         """Return the images whose callers will probably leave, starting with the first to drop for lack of room."""
         return sorted(self._list_doubtful(now), key=self._rank)
 
-    def choose_to_refuse(self, late: Place, ahead: Iterable[Place], round_s: float) -> Place:
+    def choose_to_refuse(self, late: Place, ahead: Sequence[Place], round_s: float) -> Place:
         """Return the image to refuse if there is time for all but one of `late` and those `ahead` of it.
 
-        An image has its place for certain after one round, and never yields it to a less patient caller.
+        An image has its place for certain after one round, and never yields it to a less patient caller. The camera
+        with the most images yields first, as in longest queue drop. Otherwise, one whose turn is next would take a
+        second place too, only to lose it to yet another upload once its first image has started.
         """
         rivals = [late]
         for place in ahead:
             is_recent = late.arrived_at - place.arrived_at < round_s
             if is_recent and place.callers.needed_by < late.callers.needed_by + round_s / 2:
                 rivals.append(place)
-        return min(rivals, key=self._rank)
+        images = Counter(place.ticket.camera for place in (*ahead, late))
+        return min(rivals, key=lambda place: (-images[place.ticket.camera], self._rank(place)))
 
     def _rank(self, place: Place) -> tuple[int, float]:
         return -self._cameras.get(place.ticket.camera, 0), place.draw

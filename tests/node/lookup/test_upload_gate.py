@@ -62,6 +62,23 @@ async def test_overload_wastes_few_uploads_and_serves_every_camera(fleet, is_nam
     assert len(uploads) <= 3.5 * sum(upload.exception() is None for upload in uploads)
 
 
+@pytest.mark.parametrize(("cameras", "load"), [(2, 7.9), (3, 7.9), (3, 8.1)])
+@in_virtual_time
+async def test_cameras_that_alternate_do_not_keep_displacing_each_others_uploads(cameras, load):
+    uploads = []
+    async with start(True) as cluster:
+        for number in range(int(28 * load)):
+            image = b"frame %d" % number
+            caller = str(number % cameras)
+            if await may_upload(cluster, 0, image, 4 * ENCODE_S, caller=caller):
+                uploads.append(send(cluster, 0, image, 4 * ENCODE_S, camera=caller))
+            await asyncio.sleep(ENCODE_S / load)
+        await asyncio.wait(uploads)
+    results = sum(upload.exception() is None for upload in uploads)
+    assert results >= 28
+    assert len(uploads) <= 3 * results
+
+
 @in_virtual_time
 async def test_only_an_interactive_caller_with_a_patience_is_refused():
     async with start(True) as cluster:

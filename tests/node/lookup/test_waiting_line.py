@@ -55,6 +55,16 @@ def test_camera_that_was_just_served_yields_only_a_new_place_and_only_to_an_equa
     assert line.choose_to_refuse(late, [served], round_s=1) is (served if yields else late)
 
 
+def test_camera_whose_turn_is_next_takes_no_second_place_from_another():
+    first = create(8.5, needed_by=12.5, camera=1)
+    other = create(9.5, needed_by=13.5, camera=2)
+    second = create(10, needed_by=14, camera=1)
+    line = line_up(first, other, second)
+    line.record_start(7, create(7, camera=1))
+    line.record_start(8, create(8, camera=2))
+    assert line.choose_to_refuse(second, [first, other], round_s=1) is second
+
+
 def test_forgotten_camera_counts_as_new(monkeypatch):
     monkeypatch.setattr(waiting_line, "CAMERAS_MAX", 2)
     line = line_up(*(create(10, camera=camera) for camera in (3, 2, 1)), departures=2)
