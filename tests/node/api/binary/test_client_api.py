@@ -1,9 +1,12 @@
 """Socket puts, batches and announced uploads on a node without peers."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
-from edgecache import Refused, SyncClient
-from edgecache.client.requests import GetManyRequest
+from edgecache import Overloaded, Refused, SyncClient
+from edgecache.client.models import RequestOptions
+from edgecache.client.requests import GetManyRequest, LookupBeforeUpload
 from edgecache.node.api.binary.client_api import ClientApi
 from edgecache.protocol import messages
 from edgecache.protocol.encode_errors import error_from_message
@@ -73,5 +76,19 @@ async def test_miss_turns_into_a_refusal_only_if_it_announces_an_upload(node, co
     assert isinstance(node.client_handler.respond("host", plain, is_admitted=True).message, messages.Missing)
     assert node.client_handler.respond("host", announcing, is_admitted=True) is None
     assert isinstance(error_from_message((await api.look_up(announcing, "host")).message), EncoderOverloaded)
+    node.encoder.gate.set()
+    await running
+
+
+async def test_client_raises_the_refusal_that_it_gets_on_the_socket(node, connect) -> None:
+    running = await occupy(node, (await connect(node)).encode)
+    api = ClientApi(node.name, reads=node.reads, batches=node.batch_uploads, versions=node.versions, latest_stamp=int)
+    socket = SimpleNamespace(generation=0, serves_all_tiers=True, kind="local", timeout_s=30.0)
+    lookup = LookupBeforeUpload(DIGESTS[0], RequestOptions(OWN.name, None, None), 1 << 20, "door")
+    ((message, _, handle_response),) = lookup.socket_exchanges(socket)
+    response = await api.look_up(message, "host")
+    with pytest.raises(Overloaded, match="The encoder is overloaded: an image would take") as raised:
+        handle_response(socket, (response.message, b""))
+    assert (raised.value.code, raised.value.retry_after_s > 100) == ("encoder_overloaded", True)
     node.encoder.gate.set()
     await running
