@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import TYPE_CHECKING
 
+from ...node.tiers.cloud.backlog import FRESH_S
 from ..consistency.injector import CLOUD_FAULTS, CRASHES, STOPS, FaultKind
 from .findings import Findings, Limit, Promise
 from .progress import CLOUD_RECOVERY_S
@@ -47,4 +48,16 @@ class DeliveryCheck:
                 return Limit.UNSAVED_UPLOAD
         if device not in self._site.members and find(CLOUD_FAULTS, written_at - CLOUD_RECOVERY_S):
             return Limit.RETIRED_UPLOADER
+        if self._has_lost_copy_beside_a_departure(device, written_at):
+            return Limit.LOST_BESIDE_A_DEPARTURE
         return None
+
+    def _has_lost_copy_beside_a_departure(self, device: int, written_at: float) -> bool:
+        """Return whether `device` lost its disk and a member before a fresh upload, and reports a missed one."""
+        find = self._site.injector.find
+        due_at = written_at + FRESH_S
+        has_failed = any(fault.started_at < due_at for fault in find([FaultKind.FAILING_DISK], written_at, device))
+        has_departed = any(stop.started_at < due_at and device not in stop.side for stop in find(STOPS, written_at))
+        if not (has_failed and has_departed and device in self._site.members):
+            return False
+        return any("Uploads fell behind" in issue for issue in self._site.issues_of(device))
