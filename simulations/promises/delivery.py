@@ -53,7 +53,10 @@ class DeliveryCheck:
         return None
 
     def _has_lost_copy_beside_a_departure(self, device: int, written_at: float) -> bool:
-        """Return whether `device` lost its disk and a member before a fresh upload, and reports a missed one."""
+        """Return whether the disk of `device` failed and another member stopped before the upload was due.
+
+        The node must also report a missed upload, so that a silent loss still fails the check.
+        """
         find = self._site.injector.find
         due_at = written_at + FRESH_S
         has_failed = any(fault.started_at < due_at for fault in find([FaultKind.FAILING_DISK], written_at, device))
