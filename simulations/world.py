@@ -34,6 +34,7 @@ from .machines.modeled import (
     FeatureModel,
     SizedFeatureModel,
     sample_encode_times,
+    sample_hit_times,
 )
 from .machines.models import get_model
 from .machines.network import Host
@@ -124,6 +125,7 @@ class World:
         self._requests = requests
         self._progress = progress
         self._device = device or scenario.profile
+        self._hit_times_s = sample_hit_times(self._device.answer_s, scenario.seed)
         profiles = [self._device_profile(index) for index in range(self.devices)]
         slowest_s = max(profile.encode_s[scenario.timed_model] for profile in profiles)
         self._deadline_s = DEADLINE_S + (WAITING_IMAGES_MAX + 1) * slowest_s
@@ -243,7 +245,8 @@ class World:
         if elapsed_s > self._deadline_s:
             self._record_violation(f"device {device} waited {elapsed_s:.2f} s for a response")
         self.record.outcomes[index] = outcome
-        self.record.latencies[index] = elapsed_s + self._device.answer_s
+        answer_s = next(self._hit_times_s) if outcome is Outcome.MEMORY else self._device.answer_s
+        self.record.latencies[index] = elapsed_s + answer_s
 
     async def _fill_bucket(self) -> None:
         """Add the library, and then each image as another site uploads it. Skip those that nobody here requests."""

@@ -38,6 +38,8 @@ from .lanes import slowdown
 WAITING_IMAGES_MAX = 64  # The same as the real encoder worker's queue limit.
 # The standard deviation of the logarithm of 100 encode times of dinov2-small, on two busy x86 cores.
 ENCODE_SIGMA = 0.12
+# The same for 290 memory hits over HTTP, from their 10th and 90th percentiles, with five nodes on two x86 cores.
+HIT_SIGMA = 0.15
 HEADER_BYTES = 192  # The payload header size for a short encoder name, such as the modeled encoder's.
 # What a real node's memory tier charges for each entry besides its payload. That nearly doubles a pooled vector.
 ENTRY_OVERHEAD_BYTES = arena.ENTRY_BYTES + shared_memory.ENTRY_BYTES
@@ -78,9 +80,17 @@ def _create_codes(tokens: int, dim: int) -> NDArray[np.float32]:
 
 def sample_encode_times(mean_s: float, seed: int, device: int) -> Iterator[float]:
     """Yield the log-normal durations of a device's encodes. Runs with and without a cache get the same sequence."""
-    rng = random.Random(f"{seed}:{device}:encoder")
+    return _sample_times(mean_s, ENCODE_SIGMA, random.Random(f"{seed}:{device}:encoder"))
+
+
+def sample_hit_times(mean_s: float, seed: int) -> Iterator[float]:
+    """Yield the log-normal latencies of memory hits. If they are just over half of all requests, p50 is a slow one."""
+    return _sample_times(mean_s, HIT_SIGMA, random.Random(f"{seed}:hits"))
+
+
+def _sample_times(mean_s: float, sigma: float, rng: random.Random) -> Iterator[float]:
     while True:
-        yield mean_s * rng.lognormvariate(-(ENCODE_SIGMA**2) / 2, ENCODE_SIGMA)
+        yield mean_s * rng.lognormvariate(-(sigma**2) / 2, sigma)
 
 
 class FeatureModel:
