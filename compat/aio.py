@@ -75,6 +75,8 @@ else:
                 self._handle.cancel()
             if self._is_expired:
                 self._counter.requests -= 1
+                if hasattr(self._task, "uncancel"):  # `Runner` keeps its own count, to recognize Ctrl-C.
+                    self._task.uncancel()
                 if self._counter.requests <= self._earlier_requests and isinstance(error, asyncio.CancelledError):
                     raise TimeoutError from error
 

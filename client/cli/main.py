@@ -46,9 +46,11 @@ def main(
         if arguments.is_local:
             status: int = arguments.run(arguments)
         else:
-            import asyncio
+            from ...compat import aio
 
-            status = asyncio.run(_run(arguments))
+            # Unlike Python 3.10's `asyncio.run`, this turns Ctrl-C into a cancellation, so a job can print its totals.
+            with aio.Runner() as runner:
+                status = runner.run(_run(arguments))
         sys.stdout.flush()
         return status
     except NoNodeAnswers as error:
