@@ -6,6 +6,7 @@ import http.client
 import random
 import time
 from collections import Counter
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -79,7 +80,11 @@ def resident_mib(node: RunningNode) -> float:
 
 
 def on_disk_bytes(directory: Path) -> int:
-    return sum(file.stat().st_blocks * 512 for file in directory.rglob("*"))
+    total = 0
+    for file in directory.rglob("*"):
+        with suppress(FileNotFoundError):  # The running node has just evicted that segment.
+            total += file.stat().st_blocks * 512
+    return total
 
 
 def fill_and_restart(nodes: Nodes, memory_mib: int, disk_mib: int, written_mib: int) -> None:
