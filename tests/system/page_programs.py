@@ -65,7 +65,7 @@ def _run(name: str, *arguments: str) -> int | None:
 
 def _run_blocks(page: dict[str, object]) -> int:
     """Run a page's Python in one namespace, with a separator after each block. Top-level `await` is allowed."""
-    multiprocessing.set_start_method("fork", force=True)  # Other workers import the script, but a page is none.
+    multiprocessing.set_start_method("fork", force=True)  # Other methods import the script, which a page lacks.
     space: dict[str, object] = {"__name__": "__main__"}
     exec(page["given"], space)  # noqa: S102
     with aio.Runner() as runner:
