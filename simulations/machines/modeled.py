@@ -84,7 +84,10 @@ def sample_encode_times(mean_s: float, seed: int, device: int) -> Iterator[float
 
 
 def sample_hit_times(mean_s: float, seed: int) -> Iterator[float]:
-    """Yield the log-normal latencies of memory hits. If they are just over half of all requests, p50 is a slow one."""
+    """Yield log-normal latencies for memory hits.
+
+    A constant would understate the median latency when just over half of all requests are memory hits.
+    """
     return _sample_times(mean_s, HIT_SIGMA, random.Random(f"{seed}:hits"))
 
 
