@@ -77,12 +77,13 @@ def map_with_progress(
                 yield futures.pop(future), future.result()
         except BaseException:
             call_queue = getattr(pool, "_call_queue", None)
-            pool.shutdown(wait=False, cancel_futures=True)
+            if sys.version_info < (3, 11, 5) and call_queue is not None:
+                call_queue._reader.close()  # Otherwise the pool blocks forever writing a large item to its full pipe.  # noqa: SLF001
+            # The pool fails the remaining items, and leaving the block waits for its thread. If Python exited first,
+            # it could write to a pipe that the thread has just closed, and print a traceback.
             for process in active_children():
                 if process not in existing_children:
                     process.terminate()
-            if sys.version_info < (3, 11, 5) and call_queue is not None:
-                call_queue._reader.close()  # Otherwise the pool blocks forever writing a large item to its full pipe.  # noqa: SLF001
             raise
 
 
