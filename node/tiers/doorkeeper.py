@@ -22,6 +22,9 @@ class Doorkeeper:
         self._seen = GhostTable()
         self._seen.reserve(TRACKED_KEYS)
 
+    def __contains__(self, key: bytes) -> bool:
+        return self._seen.find(xxh3_64_intdigest(key)) >= 0
+
     def test_and_add(self, key: bytes) -> bool:
         """Record `key` and return whether it had been seen before."""
         digest = xxh3_64_intdigest(key)
