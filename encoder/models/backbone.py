@@ -21,7 +21,7 @@ from ..native.checkpoint import read_config
 from ..runtimes import Array, require_extra
 from ..spec import POOLED_SUFFIX
 from .torch_encoder import ModuleEncoder, check_finite_weights
-from .variants import check_aspect_ratio, choose_backbone_decoding, list_backbone_files
+from .variants import check_aspect_ratio, choose_backbone_decoding, hash_variant, list_backbone_files
 
 _Transform = Callable[[Image.Image], Array]
 """Maps an RGB image to pixels (3, height, width)."""
@@ -47,8 +47,6 @@ def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
 
     Raises `InvalidValue` unless the model maps every image deterministically to features of one shape.
     """
-    if adapters := sorted(model.directory.glob("adapter_*")):
-        raise InvalidValue(f"{adapters[0].name} belongs to an adapter: merge it into the model first")
     tower_type = _TimmTower if is_timm_config(read_config(model.directory)) else _TransformersTower
     try:
         tower = tower_type(model.directory, is_pooled).eval()
@@ -58,7 +56,11 @@ def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
         raise
     except Exception as error:  # Both libraries raise arbitrary exceptions for files and models they cannot use.
         raise InvalidValue(f"cannot run {model.name} as an image encoder: {type(error).__name__}: {error}") from error
-    decoding, digests = choose_backbone_decoding(height, width), model.hash_files(list_backbone_files(model))
+    decoding = choose_backbone_decoding(height, width)
+    if is_pooled and model.is_known_vit:  # The native runtime shares this identity.
+        digests = hash_variant(model, POOLED_SUFFIX)
+    else:
+        digests = model.hash_files(list_backbone_files(model))
     return BackboneEncoder(
         model.describe(digests, decoding, shape, POOLED_SUFFIX if is_pooled else ""), decoding, tower
     )

@@ -18,10 +18,11 @@ from ..native.heads import load_head
 from ..native.text_tower import TextTower, count_positions
 from ..presets import PresetFile
 from ..runtimes import Array
+from ..spec import PROJECTED_SUFFIX
 from .image_encoder import ImageEncoder
 from .native_encoder import NativeEncoder
 from .tokenizer import TOKENIZER, TOKENIZER_CONFIG, OptionalTokenizer
-from .variants import choose_backbone_decoding, preprocess_like_transformers
+from .variants import choose_backbone_decoding, preprocess_like_transformers, was_misread
 
 
 class EmbeddingEncoder(ImageEncoder):
@@ -50,7 +51,10 @@ class EmbeddingEncoder(ImageEncoder):
         self._head = load_head(weights, detect_family(config), parse_shape(config), is_projected=is_projected)
         self._texts = None
         if is_projected:
-            self._texts = _TextEncoder(directory, weights, base.identity.fingerprint.hex(), sentencepiece)
+            weights_id = base.identity.fingerprint.hex()
+            if was_misread(directory, PROJECTED_SUFFIX):  # 0.8.0 may have packed another text tower under that ID.
+                weights_id = description.identity.fingerprint.hex()
+            self._texts = _TextEncoder(directory, weights, weights_id, sentencepiece)
         release_free_memory()
 
     def run_tower(self, pixels: Array) -> Array:

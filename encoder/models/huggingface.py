@@ -14,12 +14,11 @@ import transformers
 from ...protocol.errors import InvalidValue
 from ..hub.model import resolve_model
 from ..images.preprocessing import Preprocessing, parse_preprocessing
-from ..native.checkpoint import find_weight_files
 from ..spec import PROJECTED_SUFFIX
 from . import checkpoint
 from .projected import ProjectedEncoder, Projector
 from .torch_encoder import TorchEncoder
-from .variants import list_projected_files
+from .variants import hash_variant
 
 
 def load(source: str) -> TorchEncoder:
@@ -43,7 +42,7 @@ def load(source: str) -> TorchEncoder:
     blank = torch.zeros(1, 3, preprocessing.height, preprocessing.width)
     with torch.inference_mode():
         _, tokens, dim = tower(blank).shape
-    description = model.describe(model.hash_files(find_weight_files(directory)), preprocessing, (tokens, dim))
+    description = model.describe(hash_variant(model), preprocessing, (tokens, dim))
     return TorchEncoder(description, preprocessing, tower)
 
 
@@ -60,7 +59,7 @@ def load_projected(source: str) -> ProjectedEncoder:
         )
     with torch.inference_mode():
         _, tokens, dim = projector(torch.zeros(1, 3, projector.side, projector.side)).shape
-    digests = model.hash_files(list_projected_files(model))
+    digests = hash_variant(model, PROJECTED_SUFFIX)
     description = model.describe(digests, preprocessing, (tokens, dim), PROJECTED_SUFFIX)
     return ProjectedEncoder(description, preprocessing, projector)
 

@@ -24,21 +24,18 @@ from ..hub.model import Model
 from ..hub.model_files import get_cache_directory
 from ..images.preprocessing import Preprocessing
 from ..native import kernels, recipes
-from ..native.checkpoint import find_weight_files
 from ..native.load import NeedsFloat
-from ..spec import POOLED_SUFFIX, PROJECTED_SUFFIX
+from ..spec import PROJECTED_SUFFIX
 from .agreement import LOSSLESS_COSINE
 from .embedding_encoder import EmbeddingEncoder, PooledEncoder
 from .image_encoder import ImageEncoder
 from .native_encoder import NativeEncoder
-from .variants import choose_backbone_decoding, list_backbone_files, list_projected_files
+from .variants import choose_backbone_decoding, hash_variant
 
 # The native runtime needs a fraction of torch's memory, so torch must win by more than measurement noise.
 SPEEDUP_MIN = 0.9
 TRIAL_TIMEOUT_S = 300.0  # Half of the worker's load timeout, which leaves time to load the model in torch instead.
 _TRIAL_BYTES_MAX = 4096
-
-_Digests = list[tuple[str, bytes]]
 
 _log = logging.getLogger(__name__)
 
@@ -75,7 +72,7 @@ def _load_verified(model: Model, threads: int, output: str) -> ImageEncoder:
     """
     if not kernels.is_accelerated():
         raise InvalidValue("it needs the C extension and a CPU with SSSE3 or NEON")
-    digests = hash_model(model, output)
+    digests = sorted({*hash_variant(model), *hash_variant(model, output), *model.hash_files(model.processor_files)})
     inputs = (digests, output, _describe_software())
     path = get_cache_directory() / f"{sha256(repr(inputs).encode()).hexdigest()[:32]}.trial"
     trial = _read_trial(path) or _save_trial(path, _run_trial(model.directory, output))
@@ -85,42 +82,25 @@ def _load_verified(model: Model, threads: int, output: str) -> ImageEncoder:
         raise InvalidValue(f"its worst token has a cosine of {trial.worst_cosine:.5f}; {LOSSLESS_COSINE} is required")
     if trial.speedup < SPEEDUP_MIN:
         raise InvalidValue(f"it runs at {trial.speedup:.2f} times the speed of torch on this CPU")
-    return open_native(model, digests, trial, output, threads)
+    return open_native(model, trial, output, threads)
 
 
-def hash_model(model: Model, output: str) -> _Digests:
-    """Hash every file that the trial or an identity depends on, once."""
-    return model.hash_files({*_list_files(model, ""), *_list_files(model, output), *model.processor_files})
-
-
-def open_native(model: Model, digests: _Digests, trial: Trial, output: str, threads: int) -> ImageEncoder:
+def open_native(model: Model, trial: Trial, output: str, threads: int) -> ImageEncoder:
     """Load `model` under the identity that it has in torch. Its variants share one file of packed weights."""
-
-    def select_digests(output: str) -> _Digests:
-        names = {"config.json", *(path.name for path in _list_files(model, output))}
-        return [(name, digest) for name, digest in digests if name in names]
-
     fields: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in trial.preprocessing.items()
     }
     preprocessing = Preprocessing(**fields)
-    description = model.describe(select_digests(""), preprocessing, trial.shape)
+    description = model.describe(hash_variant(model), preprocessing, trial.shape)
     base = NativeEncoder(description, preprocessing, model.directory, recipes.LOSSLESS, threads)
     if not output:
         return base
     if output == PROJECTED_SUFFIX:
-        description = model.describe(select_digests(output), preprocessing, trial.variant_shape, output)
+        description = model.describe(hash_variant(model, output), preprocessing, trial.variant_shape, output)
         return EmbeddingEncoder(description, base, model.directory, is_projected=True)
     decoding = choose_backbone_decoding(preprocessing.height, preprocessing.width)
-    description = model.describe(select_digests(output), decoding, trial.variant_shape, output)
+    description = model.describe(hash_variant(model, output), decoding, trial.variant_shape, output)
     return PooledEncoder(description, base, model.directory)
-
-
-def _list_files(model: Model, output: str) -> list[Path]:
-    """Return the files in the identity of the variant `output`, besides `config.json`."""
-    if output == POOLED_SUFFIX:
-        return list_backbone_files(model)
-    return list_projected_files(model) if output else find_weight_files(model.directory)
 
 
 def _describe_software() -> list[str]:

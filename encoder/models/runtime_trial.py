@@ -26,7 +26,7 @@ from ..spec import PROJECTED_SUFFIX
 from . import backbone, huggingface
 from .agreement import LOSSLESS_COSINE, compute_worst_cosine, make_test_images
 from .native_encoder import NativeEncoder
-from .runtime_choice import Trial, hash_model, open_native
+from .runtime_choice import Trial, open_native
 
 _TEXTS = ("a photo of a cat", "Two dogs, 3 bicycles and a café on a rainy street at night.")
 
@@ -66,7 +66,7 @@ def _compare_variant(directory: Path, output: str, trial: Trial) -> Trial:
     is_projected = output == PROJECTED_SUFFIX
     reference = huggingface.load_projected(str(directory)) if is_projected else backbone.load(model, is_pooled=True)
     trial = msgspec.structs.replace(trial, variant_shape=reference.shape)
-    native = open_native(model, hash_model(model, output), trial, output, threads=1)
+    native = open_native(model, trial, output, threads=1)
     if native.identity != reference.identity:
         raise InvalidValue(f"its image processor does not match the one for {output}")
     files = [wrap_text(text, TRUNCATE_TO_FIT) for text in _TEXTS]

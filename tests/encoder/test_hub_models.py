@@ -228,3 +228,16 @@ def test_cached_model_loads_without_hub_request(online: Link, cache: Path, vit: 
     requests: list[str] = []
     online.refuse = requests.append
     assert (huggingface.load("org/vit").identity.version, requests) == (OLD, [])
+
+
+@pytest.mark.parametrize("name", ["adapter_config.json", "adapter_model.bin", "adapter_model.safetensors"])
+def test_adapter_is_refused_in_a_directory_on_the_hub_and_in_the_cache(name, hub, cache, online) -> None:
+    directory = hub / "org/vit" / NEW
+    (directory / name).write_text("never read")
+    add_to_cache(cache, directory, OLD, "cached")
+    for source in (str(directory), "org/vit", "org/vit@cached"):
+        with pytest.raises(InvalidValue, match=rf"adapter \({name}\): merge it .* remove those files"):
+            huggingface.load(source)
+    assert not online.starts
+    (directory / name).rename(directory / "adapter_notes.txt")
+    huggingface.load(str(directory))

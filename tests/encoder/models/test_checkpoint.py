@@ -85,9 +85,6 @@ def test_weights_under_another_librarys_names_are_ignored(tmp_path: Path) -> Non
     safetensors.torch.save_file({"visual.conv1.weight": torch.ones(1)}, others)
     assert find_weight_files(tmp_path) == files == [tmp_path / "model.safetensors"]
     checkpoint.load(tmp_path)
-    others.rename(tmp_path / "adapter_model.safetensors")  # An adapter would change the features.
-    with pytest.raises(InvalidValue, match=r"unexpected tensors for clip: visual\.conv1\.weight"):
-        checkpoint.load(tmp_path)
 
 
 def modify_weights(directory: Path, change: Callable[[dict[str, torch.Tensor]], object]) -> None:
