@@ -10,11 +10,13 @@ import asyncio
 import logging
 import math
 from contextlib import suppress
+from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
 from ...common.tasks import spawn
 from ...protocol.errors import EncoderUnavailable
 from ...protocol.name_hints import can_have_name, mentions
+from ..validity.versions.refusals import FILE_NAME_RULE, spell
 from .standby import StandbyEncoder
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ class LocalEncoders:
         self._secondary_queues: dict[bytes, EncoderQueue] = {}
         self._loads: dict[LocalEncoder, asyncio.Task[None]] = {}
         self._wait_until: dict[LocalEncoder, float] = {}
+        registry.history.is_loading = bool(self._unidentified)
         self._register_identified()
 
     def activate_standby(self) -> None:
@@ -181,11 +184,28 @@ class LocalEncoders:
         if all(encoder.known is None for encoder in self._unidentified):
             return
         self._unidentified = [encoder for encoder in self._unidentified if encoder.known is None]
+        self._registry.history.is_loading = bool(self._unidentified)
+        registered = list(self._registry.local)
         if self._default is not None and (known := self._default.known) is not None:
             self._registry.set_local(known.identity, known.shape)
         described = [(each.known, self._queues[each]) for each in self._secondary if each.known is not None]
         self._secondary_queues = {known.identity.digest: queue for known, queue in reversed(described)}
         self._registry.set_secondary({known.identity: known.shape for known, _ in described})
+        self._warn_of_shared_names(registered)
+
+    def _warn_of_shared_names(self, registered: Sequence[EncoderIdentity]) -> None:
+        """Warn of each two encoders with the same name and version, unless both were `registered` before."""
+        for first, second in combinations(self._registry.local, 2):
+            is_new = first not in registered or second not in registered
+            if is_new and (first.name, first.version) == (second.name, second.version):
+                _log.warning(
+                    "two encoders share the name %s and its version (%s and %s), so an invalidation that keeps one "
+                    "refuses the other. %s: rename one file or directory",
+                    first.name,
+                    spell(first),
+                    spell(second),
+                    FILE_NAME_RULE,
+                )
 
     # -- upkeep -------------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
 from ....common.escaping import echo, escape_controls
+from ....protocol.api import INVALIDATION_WARNINGS
 from ....protocol.commands import format_command
 from ....protocol.keys import without_fingerprint
 from .remedies import reword
@@ -47,7 +48,7 @@ def print_warning(response: Mapping[str, Any]) -> None:
 
 
 def _has_warning(response: Mapping[str, Any]) -> bool:
-    return bool(response.get("other_fingerprints") or response.get("unenforced_by"))
+    return any(map(response.get, INVALIDATION_WARNINGS))
 
 
 def _describe_accepted(version: str, refused: Sequence[str]) -> str:

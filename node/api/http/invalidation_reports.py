@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 from ....protocol import api
 from ....protocol.commands import format_command
 from ...validity.versions.errors import format_names
-from ...validity.versions.refusals import spell
+from ...validity.versions.refusals import FILE_NAME_RULE, spell
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from ...encoders.invalidator import Cancellation, InvalidationResult
+    from ...encoders.model_switch import ModelSwitch
     from ...encoders.old_weights import OldWeights
 
 
@@ -32,8 +33,15 @@ def report_invalidation(name: str, version: str, outcome: InvalidationResult) ->
         result.other_fingerprints = list(map(spell, outcome.old_weights.others))
         result.ineffective = outcome.old_weights.is_only_version
         result.detail = _explain_old_weights(name, version, outcome.old_weights)
-    elif outcome.unenforced_by:
-        result.detail = _explain_old_members(outcome.unenforced_by, f"can still use the refused weights of {name}")
+    else:
+        warnings = []
+        if outcome.switch is not None:
+            result.switched = list(outcome.switch.switched)
+            result.unanswered = list(outcome.switch.unanswered)
+            warnings = _explain_switch(name, version, outcome.switch)
+        if outcome.unenforced_by:
+            warnings.append(_explain_old_members(outcome.unenforced_by, f"can still use the refused weights of {name}"))
+        result.detail = "\n".join(warnings)
     return result
 
 
@@ -45,6 +53,21 @@ def report_cancellation(name: str, outcome: Cancellation) -> api.InvalidationRes
         risk = f"still applies the canceled invalidation of {name} to the whole cluster once a node runs that version"
         result.detail = _explain_old_members(outcome.unenforced_by, risk)
     return result
+
+
+def _explain_switch(name: str, version: str, switch: ModelSwitch) -> list[str]:
+    warnings = []
+    if switch.switched:
+        warnings.append(
+            f"{name}: switched {', '.join(switch.switched)} from other weights to {version}. Replace the model's file "
+            "there, and restart the node."
+        )
+    if switch.unanswered:
+        warnings.append(
+            f"{name}: {', '.join(switch.unanswered)} did not respond. A member that returns with refused weights "
+            f"switches to {version}, even if it runs another model. {FILE_NAME_RULE}."
+        )
+    return warnings
 
 
 def _explain_old_members(names: Sequence[str], risk: str) -> str:

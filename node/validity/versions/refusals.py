@@ -10,6 +10,7 @@ from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, FINGERPRINT_DIGITS_MIN,
 # A program may run only now and then, and its owner looks at the node some time after it has failed.
 REMEMBER_S = 3600.0
 REFUSALS_MAX = 4
+FILE_NAME_RULE = "Unrelated models need different file names"
 
 
 def spell(identity: EncoderIdentity) -> str:
@@ -22,8 +23,8 @@ def explain_refused_weights(refused: EncoderIdentity, accepted: str) -> tuple[st
     command = format_command("invalidate", refused.name, "--version", spell(refused))
     return (
         f"{refused.name}: the weights of {spell(refused)} have been invalidated, and {accepted} is current",
-        "Restart the node or program that uses them with the new model. To go back to them instead, which deletes "
-        f"the newer entries, run: {command}",
+        f"Restart the node or program that uses them with the new model. {FILE_NAME_RULE}. Going back deletes the "
+        f"newer entries, and needs --now if no device remembers reverting. To go back, run: {command}",
     )
 
 

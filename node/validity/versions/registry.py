@@ -18,6 +18,7 @@ from ....protocol.messages import CONVERTS, ENCODERS_MAX, HOLDS, RUNS, RUNS_SECO
 from ....protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import RUN_WEIGHT, UNKNOWN, FeatureDimensions
+from .weight_history import WeightHistory
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
@@ -67,6 +68,7 @@ class EncoderRegistry:
         """This node's default encoder."""
         self.local: list[EncoderIdentity] = []
         """The encoders that this node runs, in order of preference, starting with its default."""
+        self.history = WeightHistory()
         self.in_use: Usage | None = None
         self.put_listeners: list[Callable[[EncoderIdentity], None]] = []
         """Called before the encoder of a put is registered, which is the time to make room for a new one."""
@@ -104,6 +106,8 @@ class EncoderRegistry:
         for identity in self.local:
             self.register(identity)
             self._record_running(identity)
+        if self.history.record(self.local):
+            self._revision.record_shared_change()  # Only such a change is saved.
 
     def _record_running(self, identity: EncoderIdentity) -> None:
         """Record the dimension of `identity` as authoritative if this node runs it."""
@@ -248,8 +252,9 @@ class EncoderRegistry:
         self._conversion_sources = frozenset(source.digest for source in sources)
 
     def survey_flags(self, encoder: bytes) -> int:
-        """Return `usage_flags`, and whether this node converts the encoder's features, which alone is no use of it."""
-        return self.usage_flags(encoder) | (CONVERTS if encoder in self._conversion_sources else 0)
+        """Return `usage_flags`, and the flags for conversions and earlier loads, which alone are no use of it."""
+        converts = CONVERTS if encoder in self._conversion_sources else 0
+        return self.usage_flags(encoder) | converts | self.history.survey_flags(encoder)
 
     def set_usage(
         self,

@@ -1,7 +1,8 @@
 """Persists invalidations, which must outlive the process because the features on disk do.
 
-Files next to the main one store the feature dimensions set by puts, the pending and the canceled versions, and the
-verdicts on fingerprints. An older release leaves alone the files that it does not know.
+Files next to the main one store the feature dimensions set by puts, the pending and the canceled versions, the
+verdicts on fingerprints, and the weights that this device has loaded. An older release leaves alone the files that it
+does not know.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ....protocol.errors import InvalidValue
 from ....protocol.messages import DimensionRecord, VersionVerdicts
 from .version_table import VersionRecord
 from .versions import Versions
+from .weight_history import LoadRecord
 
 FILE_BYTES_MAX = 64 * 1024
 DIMENSIONS_FILE = "lengths.json"
@@ -25,6 +27,8 @@ PENDING_FILE = "coming.json"
 CANCELED_FILE = "canceled.json"
 VERDICTS_FILE = "fingerprints.json"
 VERDICTS_FILE_BYTES_MAX = 256 * 1024  # A full table with the longest names fits.
+HISTORY_FILE = "loaded.json"
+HISTORY_FILE_BYTES_MAX = 256 * 1024
 
 _Digest = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 _KeyT = TypeVar("_KeyT")
@@ -50,6 +54,7 @@ class VersionStore:
         self._saved_canceled: dict[str, VersionRecord] = {}
         self._saved_verdicts: list[VersionVerdicts] = []
         self._saved_dimensions: dict[bytes, DimensionRecord] = {}
+        self._saved_history: dict[str, LoadRecord] = {}
         self._saved_changes = 0  # The value of `Revision.changes` at the last save.
         self._files = SmallFileWriter("invalidations")
         if path is None:
@@ -59,6 +64,7 @@ class VersionStore:
         self._saved_canceled = _read_versions(path.with_name(CANCELED_FILE))
         decode = msgspec.json.Decoder(list[VersionVerdicts]).decode
         self._saved_verdicts = load_small_file(path.with_name(VERDICTS_FILE), VERDICTS_FILE_BYTES_MAX, decode) or []
+        self._saved_history = _read(path.with_name(HISTORY_FILE), dict[str, LoadRecord], HISTORY_FILE_BYTES_MAX)
         dimensions = _read(path.with_name(DIMENSIONS_FILE), dict[_Digest, DimensionRecord])
         self._saved_dimensions = {bytes.fromhex(encoder): record for encoder, record in dimensions.items()}
 
@@ -73,6 +79,7 @@ class VersionStore:
         for record in self._saved_verdicts:
             self._restore_entry(versions.table.fingerprints.merge_records, [record])
         versions.registry.restore_dimensions(self._saved_dimensions)
+        versions.registry.history.restore(self._saved_history)
 
     def _restore_entry(self, merge: Callable[..., object], *entry: object) -> None:
         try:
@@ -97,6 +104,7 @@ class VersionStore:
             pending = versions.table.pending()
             canceled = versions.table.canceled()
             verdicts = versions.table.fingerprints.records()
+            history = versions.registry.history.records()
             if verdicts != self._saved_verdicts:
                 if not await self._replace(self._path.with_name(VERDICTS_FILE), verdicts):
                     return False
@@ -118,6 +126,10 @@ class VersionStore:
                 if not await self._replace(self._path.with_name(DIMENSIONS_FILE), by_encoder):
                     return False
                 self._saved_dimensions = dimensions
+            if history != self._saved_history:
+                if not await self._replace(self._path.with_name(HISTORY_FILE), history):
+                    return False
+                self._saved_history = history
             self._saved_changes = changes
             return True
 
@@ -139,6 +151,6 @@ def _to_saved_versions(versions: Mapping[str, VersionRecord]) -> dict[str, _Save
     return {name: _SavedVersion(record.counter, record.version, record.by) for name, record in versions.items()}
 
 
-def _read(path: Path, schema: type[dict[_KeyT, _ValueT]]) -> dict[_KeyT, _ValueT]:
+def _read(path: Path, schema: type[dict[_KeyT, _ValueT]], bytes_max: int = FILE_BYTES_MAX) -> dict[_KeyT, _ValueT]:
     """Parse a JSON file as `schema`. Return an empty dict if it is missing or corrupt."""
-    return load_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(schema).decode) or {}
+    return load_small_file(path, bytes_max, msgspec.json.Decoder(schema).decode) or {}

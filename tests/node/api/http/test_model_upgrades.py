@@ -7,14 +7,16 @@ import pytest
 from edgecache import Refused
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.validity.versions.refusals import spell
+from edgecache.node.validity.versions.weight_history import LoadRecord
 from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.messages import VERDICTS
 
 from tests.fakes import FakeEncoder, features_of
+from tests.node.secondary_encoders import Model
 from tests.node.validity.versions.helpers import weights
 
-OLD, NEW = weights(1), weights(2)
+OLD, NEW, DOOR = weights(1), weights(2), weights(50)
 DIGEST = digest_of(b"a")
 
 
@@ -37,7 +39,16 @@ async def old(cluster, tablet, cache):
 
 @pytest.fixture(autouse=True)
 async def new(cluster, tablet, old):
-    return await cluster.add_peer(tablet, "new", encoder=FakeEncoder(NEW))
+    node = await cluster.add_peer(tablet, "new", encoder=FakeEncoder(NEW))
+    remember(node, OLD)
+    return node
+
+
+def remember(node, *earlier):
+    """Give `node` the history of a device that ran the `earlier` weights before its last start."""
+    registry = node.versions.registry
+    registry.history.restore({"shelf": LoadRecord(tuple(each.digest for each in earlier))})
+    registry.history.record(registry.local)
 
 
 async def test_images_keep_their_weights_but_writes_do_not_follow(cache):
@@ -76,6 +87,7 @@ async def test_refused_device_delegates_until_its_fingerprint_is_named_again(cac
     for client in cache, on_old:
         assert (await client.encode(b"a")).key.encoder == NEW
     assert spell(OLD) in str((await on_old.cluster())["node"]["issues"])
+    remember(old, NEW)
     await cache.invalidate("shelf", spell(OLD))
     assert (await on_old.encode(b"a")).key.encoder == OLD
     assert spell(OLD) not in str((await on_old.cluster())["node"]["issues"])
@@ -151,3 +163,57 @@ async def test_image_that_only_refused_weights_could_encode_is_told_why(cache, o
     await cache.invalidate("shelf", spell(NEW))
     with pytest.raises(EncoderUnavailable, match="earlier weights have been invalidated"):
         await old.lookup.get(FeatureKey(DIGEST, NEW), b"a", scope=LookupScope.LOCAL)
+
+
+@pytest.mark.parametrize("receiver", ["tablet", "new", "door"])
+async def test_member_with_an_unrelated_model_keeps_it(cluster, connect, cache, tablet, new, receiver):
+    door = await cluster.add_peer(tablet, "door", encoder=FakeEncoder(DOOR))
+    client = await connect({"tablet": tablet, "new": new, "door": door}[receiver])
+    with pytest.raises(Refused, match=f"shelf: door runs {spell(DOOR)}, which.*different file names.*container.*--now"):
+        await client.invalidate("shelf", spell(NEW))
+    assert not any(node.versions.table.highest_counter() for node in cluster.nodes)
+    assert await cache.has(DIGEST, encoder="shelf", version=spell(OLD))
+    assert (await client.invalidation("shelf", spell(NEW), now=True))["switched"] == ["door", "old"]
+    assert "different file names" in str((await (await connect(door)).cluster())["node"]["issues"])
+
+
+async def test_member_that_is_still_loading_an_unrelated_model_keeps_it(cluster, cache, tablet):
+    tablet.versions.registry.register(DOOR)
+    remember(await cluster.add_peer(tablet, "door", encoder=Model(DOOR, is_loaded=False)), DOOR)
+    with pytest.raises(Refused, match="door runs"):
+        await cache.invalidate("shelf", spell(NEW))
+
+
+async def test_invalidation_during_an_upgrade_warns_of_the_switch(cache, caplog):
+    await cache.invalidate("shelf", spell(NEW))
+    assert f"switched old from other weights to {spell(NEW)}" in caplog.text
+    assert "detail" not in await cache.invalidation("shelf", spell(NEW))
+
+
+async def test_only_a_member_with_the_selected_weights_vouches_for_them(cluster, cache, tablet, new):
+    remember(new, DOOR)
+    remember(await cluster.add_peer(tablet, "door", encoder=FakeEncoder(DOOR)), OLD)
+    with pytest.raises(Refused, match=f"shelf: old runs {spell(OLD)}, which"):
+        await cache.invalidate("shelf", spell(NEW))
+
+
+async def test_old_fingerprint_of_a_stale_device_deletes_nothing(cache, connect, old):
+    await cache.invalidate("shelf", spell(NEW))
+    await cache.encode(b"a")
+    for client in cache, await connect(old):
+        with pytest.raises(Refused, match=f"new runs {spell(NEW)}"):
+            await client.invalidate("shelf", spell(OLD))
+    assert (await cache.get(DIGEST)).key.encoder == NEW
+
+
+async def test_absent_member_is_named(cache, old, caplog):
+    await old.leave()
+    await cache.invalidate("shelf", spell(NEW))
+    assert "shelf: old did not respond" in caplog.text
+
+
+async def test_two_models_of_one_node_with_the_same_name_are_reported_and_kept(cluster, connect, caplog):
+    node = await cluster.start("both", encoder=FakeEncoder(NEW), secondary=[Model(DOOR), Model()])
+    assert caplog.text.count("two encoders share the name") == 1
+    with pytest.raises(Refused, match=f"both runs {spell(DOOR)}"):
+        await (await connect(node)).invalidate("shelf", spell(NEW))
