@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import random
+import struct
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -37,6 +40,19 @@ def test_file_is_preallocated(tmp_path: Path) -> None:
     directory.remove("b")
     assert file.read(3, 500) == b"one", "open files can still be read"
     directory.close()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inode flags")
+def test_directory_disables_copy_on_write_and_keeps_its_other_flags(tmp_path, monkeypatch):
+    no_dump, no_copy_on_write, arguments = 0x40, 0x800000, []
+
+    def ioctl(descriptor, request, argument):
+        arguments.append(argument)
+        return struct.pack("I", no_dump)
+
+    monkeypatch.setattr(fcntl, "ioctl", ioctl)
+    RealDirectory(tmp_path).close()
+    assert arguments[-1] == struct.pack("I", no_dump | no_copy_on_write)
 
 
 def test_only_one_process_can_use_a_directory(tmp_path: Path) -> None:
