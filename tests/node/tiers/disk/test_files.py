@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.node.tiers.disk.files import RealDirectory
+from edgecache.protocol import native
 
 from tests import forks
 from tests.seeds import soaked
@@ -53,6 +54,22 @@ def test_directory_disables_copy_on_write_and_keeps_its_other_flags(tmp_path, mo
     monkeypatch.setattr(fcntl, "ioctl", ioctl)
     RealDirectory(tmp_path).close()
     assert arguments[-1] == struct.pack("I", no_dump | no_copy_on_write)
+
+
+@pytest.mark.parametrize("lacking", ["Python", "the extension"])
+def test_page_cache_is_read_if_only_one_build_has_the_flag(tmp_path, monkeypatch, lacking):
+    directory = RealDirectory(tmp_path)
+    file = directory.create("a", 1000)
+    directory.close()
+    file.write([b"cached"], 500)
+    if not (native.is_built and hasattr(os, "RWF_NOWAIT") and file.read_nowait(6, 500)):
+        pytest.skip("this needs the C extension, and a Python and a file system with RWF_NOWAIT")
+    if lacking == "Python":
+        monkeypatch.setattr("edgecache.node.tiers.disk.files._NOWAIT", 0)
+    else:
+        monkeypatch.setattr(native, "read_cached", lambda extents: [None])
+    assert file.read_nowait(6, 500) == b"cached"
+    assert file.read_nowait(6, 999) is None
 
 
 def test_only_one_process_can_use_a_directory(tmp_path: Path) -> None:
