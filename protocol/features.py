@@ -136,12 +136,7 @@ class Features:
     @property
     def tensor(self) -> Tensor:
         """A new torch tensor of shape (tokens, dim) in the original dtype. Requires torch."""
-        import torch
-
-        values = to_input_tensor(self).values
-        if self._values.type is FloatType.BFLOAT16:
-            return torch.from_numpy(np.array(values, np.uint16).view(np.int16)).view(torch.bfloat16)
-        return torch.from_numpy(np.array(values, self.dtype))
+        return copy_to_torch(to_input_tensor(self).values, self._values.type)
 
     @property
     def note(self) -> dict[str, str | NDArray[Any]]:
@@ -180,6 +175,15 @@ def to_input_tensor(features: Features) -> InputTensor:
     """Return the values of `features` in the model's original dtype."""
     values = features._values
     return values if isinstance(values, InputTensor) else values.to_input_tensor()
+
+
+def copy_to_torch(values: NDArray[Any], kind: FloatType) -> Tensor:
+    """Return a new tensor with `values`, which are of that `kind`. For bfloat16, they are its bits."""
+    import torch
+
+    if kind is FloatType.BFLOAT16:
+        return torch.from_numpy(np.array(values, np.uint16).view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(np.array(values, np.float16 if kind is FloatType.FLOAT16 else np.float32))
 
 
 def get_payload(features: Features) -> Payload | None:

@@ -51,6 +51,8 @@ ENTRY_WORDS = ENTRY_BYTES // WORD_BYTES
 NEXT_WORD, FIELDS_AT, KEY_AT = 1, 16, 64
 ENTRY_METADATA = struct.Struct("<QQIIIBBBxdI4x")
 """Payload offset and size, tokens, dim, body offset, codec, compression, dtype, fidelity and note size."""
+TYPE_AT = FIELDS_AT + struct.calcsize("<QQIIIBB")
+"""The offset of the dtype within an entry."""
 FIELDS = struct.Struct(f"{ENTRY_METADATA.format}64s")
 """The entry metadata followed by the packed key."""
 CHAIN_MAX = 32

@@ -34,12 +34,13 @@ SocketResponse = tuple[messages.Message, memoryview]
 
 
 class _PayloadTemplate(NamedTuple):
-    """The header, size and shape that an encoder's payloads are expected to share."""
+    """The header, size, shape and original dtype that an encoder's payloads are expected to share."""
 
     header: bytes
     nbytes: int
     tokens: int
     dim: int
+    type: int
 
 
 class PayloadDecoder:
@@ -125,7 +126,7 @@ class PayloadDecoder:
         valid_count = native.read_payloads(blob, b"".join(stored_digests), template.header, min_fidelity, values)
         values.setflags(write=False)
         load_metadata = partial(self._parse_metadata, blob, digests, options, origins)
-        return DecodedFeatures.wrap_batch(values[:valid_count], load_metadata)
+        return DecodedFeatures.wrap_batch(values[:valid_count], load_metadata, [template.type] * count)
 
     def _parse_metadata(
         self,
@@ -165,7 +166,7 @@ class PayloadDecoder:
                 self._templates.clear()
             header = bytes(payload.data[: payload.body_offset])
             self._templates[options.encoder, options.version] = _PayloadTemplate(
-                header, payload.nbytes, payload.tokens, payload.dim
+                header, payload.nbytes, payload.tokens, payload.dim, payload.type
             )
         return features
 

@@ -61,6 +61,7 @@ RESOLVED_ENCODERS_MAX = 64
 READ_ATTEMPTS_MAX = 3
 COMPRESSED_VALUES_MAX = 2048  # Larger compressed entries use the socket.
 _METADATA_BYTES = FIELDS_AT + ENTRY_METADATA.size
+_TYPES = slice(layout.TYPE_AT, None, _METADATA_BYTES)
 
 
 class _ResolvedEncoder:
@@ -160,9 +161,10 @@ class SharedMemoryTransport:
         size = 0 if resolved is None else 4 * resolved.shape[0] * resolved.shape[1]
         return size if copy or not self._pins.fits_budget(size) else 0
 
-    def get(self, digest: bytes, options: RequestOptions) -> Features | None:
+    def get(self, digest: bytes, options: RequestOptions, resolved: _ResolvedEncoder | None = None) -> Features | None:
         """Return a decoded copy of the features of `digest`, or None on a miss or if the encoder is unresolved."""
-        if (resolved := self._get_resolved(options)) is None:
+        resolved = resolved or self._get_resolved(options)
+        if resolved is None:
             return None
         packed = storage_digest(digest, options.namespace) + resolved.encoder.digest
         tokens, dim = resolved.shape
@@ -176,9 +178,8 @@ class SharedMemoryTransport:
             )
             if native.read_shared(self._map, self._page, packed, min_fidelity, tokens, dim, values, metadata):
                 values.setflags(write=False)  # This is faster than assigning to `flags.writeable`.
-                return DecodedFeatures(
-                    values, partial(_build_features, [digest], metadata, resolved.encoder, self._node), 0
-                )
+                load_metadata = partial(_build_features, [digest], metadata, resolved.encoder, self._node)
+                return DecodedFeatures(values, load_metadata, 0, metadata[_TYPES])
         return self._get_slow(digest, packed, options, resolved)
 
     def view(self, digest: bytes, options: RequestOptions) -> Features | None:
@@ -219,7 +220,9 @@ class SharedMemoryTransport:
         found = self.get_many_native(digests, options) or [None] * len(digests)
         if all(found):
             return found
-        return [features or self.get(digest, options) for digest, features in zip(digests, found, strict=True)]
+        if (resolved := self._get_resolved(options)) is None:
+            return found
+        return [hit or self.get(digest, options, resolved) for digest, hit in zip(digests, found, strict=True)]
 
     def get_many_native(self, digests: Sequence[bytes], options: RequestOptions) -> Sequence[Features | None]:
         """Decode a batch of small features with one call to the C extension, or return nothing if that cannot work.
@@ -248,7 +251,7 @@ class SharedMemoryTransport:
         hit_count = native.read_shared(self._map, self._page, packed, -1.0, tokens, dim, values, metadata)
         values.setflags(write=False)
         load_metadata = partial(_build_features, digests, metadata, resolved.encoder, self._node)
-        found = DecodedFeatures.wrap_batch(values, load_metadata)
+        found = DecodedFeatures.wrap_batch(values, load_metadata, metadata[_TYPES])
         if hit_count == count:
             return found
         numbers = np.frombuffer(metadata, np.uint64)[NEXT_WORD :: _METADATA_BYTES // WORD_BYTES]  # 0 marks a miss.

@@ -7,10 +7,12 @@ import random
 
 import numpy as np
 import pytest
+import torch
 from edgecache.client.models import RequestOptions
 from edgecache.client.transports.payload_decoder import PayloadDecoder
 from edgecache.protocol import messages, native, payload
 from edgecache.protocol.codecs import Codec
+from edgecache.protocol.input_tensor import FloatType, InputTensor, cast_floats
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.namespaces import Namespace, storage_digest
 
@@ -112,3 +114,20 @@ def test_c_and_python_agree_on_mixed_batches(decoder) -> None:
         decoded = decoder.decode_batch(batch(payloads), digests, OPTIONS)
         assert {digest: features.array.tobytes() for digest, features in decoded.items()} == expected
         assert all(features.key.digest == digest for digest, features in decoded.items())
+
+
+@pytest.mark.parametrize("is_exact", [False, True])
+@pytest.mark.parametrize("kind", FloatType)
+def test_tensor_is_a_copy_with_the_original_dtype_and_needs_no_second_decoding(decoder, monkeypatch, kind, is_exact):
+    values = np.random.default_rng(0).standard_normal((2, 99), np.float32)
+    values[0, :3] = -0.0, 1e-7, 1e-39  # The last two are subnormal in float16 and bfloat16.
+    codec = payload.LOSSLESS_CODECS[kind] if is_exact else Codec.INT8
+    tensor = InputTensor(cast_floats(values, kind), kind)
+    response = batch([bytes(payload.encode(tensor, FeatureKey(each, ENCODER), codec=codec).data) for each in (A, B)])
+    expected = decoder.decode_batch(response, [A, B], OPTIONS, copy=False)[B].tensor
+    hit = decoder.decode_batch(response, [A, B], OPTIONS)[B]
+    if native.is_built:
+        monkeypatch.delattr(payload.Payload, "body")
+    hit.tensor.zero_()
+    assert hit.tensor.dtype == getattr(torch, kind.label)
+    assert torch.equal(hit.tensor.view(torch.uint8), expected.view(torch.uint8))

@@ -22,6 +22,7 @@ from edgecache.protocol import atomics, native, payload
 from edgecache.protocol import shared_memory as layout
 from edgecache.protocol.codecs import Codec
 from edgecache.protocol.features import Source
+from edgecache.protocol.input_tensor import FloatType, InputTensor
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.protocol.namespaces import Namespace
 from xxhash import xxh3_64_intdigest
@@ -102,6 +103,17 @@ def test_every_codec_is_read(node: Node, codec: Codec) -> None:
         stored = node.put(image, codec=codec)
         assert np.array_equal(node.get(image).array, stored.array())
         assert np.array_equal(node.get(image).tensor.numpy(), stored.array())
+
+
+def test_each_tensor_of_a_batch_has_its_own_dtype(node: Node) -> None:
+    dtypes = [np.float32, np.float16, np.float32]
+    values = np.random.default_rng(0).standard_normal((4, 64))
+    for image, dtype in enumerate(dtypes):
+        stored = InputTensor(values.astype(dtype), FloatType[dtype.__name__.upper()])
+        node.store.put(payload.encode(stored, FeatureKey(digest(image), ENCODER)))
+        assert node.get(image).tensor.numpy().dtype == dtype
+    hits = node.client.get_many(list(map(digest, range(3))), OPTIONS)
+    assert [hit.tensor.numpy().dtype for hit in hits] == dtypes
 
 
 def test_notes_are_read_and_large_compressed_entries_are_skipped(node: Node) -> None:
