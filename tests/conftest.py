@@ -93,7 +93,15 @@ def pytest_addoption(parser):
     parser.addoption("--part", choices=["first", "rest"], help="run the tests of `make test`, or all the others")
 
 
+class PlainRoot:
+    """Keeps pytest from importing the checkout as a package, which fails if it has a name such as `edgecache-main`."""
+
+    def pytest_collect_directory(self, path, parent):
+        return pytest.Dir.from_parent(parent, path=path) if path == parent.config.rootpath else None
+
+
 def pytest_configure(config):
+    config.pluginmanager.register(PlainRoot())
     if part := parts.choose_part(config):
         config.pluginmanager.register(part)
 
