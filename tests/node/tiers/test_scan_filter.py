@@ -3,11 +3,17 @@
 import asyncio
 import random
 from contextlib import asynccontextmanager
+from functools import cache
 
 import pytest
+from edgecache.node.eviction.lru import LRU
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.tiers.scan_filter import TRACKED_KEYS_MAX, ScanFilter
+from edgecache.node.tiers import scan_filter
+from edgecache.node.tiers.memory.memory_store import MemoryStore
+from edgecache.node.tiers.scan_filter import ScanFilter
+from edgecache.node.tiers.tiered_store import always_awaited
+from edgecache.simulations.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster
@@ -15,36 +21,108 @@ from tests.fakes import FakeTier
 from tests.node.lookup.helpers import PAYLOAD, key_of
 from tests.spies import watch
 
-from .helpers import payload
+from .helpers import MINE, SIZE, payload
 
 ENTRIES = 800
 COLD = [PAYLOAD.with_key(key_of(b"%d" % image)) for image in range(24)]
 
 
-def count_admitted(scan_filter, numbers, entries=ENTRIES):
-    return sum(scan_filter.admit(b"%d" % number, entries) for number in numbers)
+class FullMemory:
+    """A memory for `entries` small entries that is full of others, which have `old_dim` dimensions."""
+
+    def __init__(self, entries=ENTRIES, old_dim=64):
+        self.memory = MemoryStore(entries * SIZE, LRU())
+        self.filter = ScanFilter(self.memory)
+        self.memory.accesses.flush_listeners.append(self.filter.record_memory_hits)
+        self.admitted = 0
+        small = payload(0)
+        self.entry_of = cache(lambda number: small.with_key(numbered_key(number, MINE)))
+        old = payload(0, old_dim)
+        while not self.memory.evictions:
+            self.memory.put(old.with_key(numbered_key(10**7 + len(self.memory), MINE)))
+
+    def read(self, numbers):
+        """Return the share of `numbers` that memory serves."""
+        hits = 0
+        for entry in map(self.entry_of, numbers):
+            if self.memory.get(entry.key.packed) is not None:
+                hits += 1
+            elif self.filter.admit(entry, always_awaited):
+                self.admitted += self.memory.put(entry)
+        return hits / len(numbers)
+
+    def read_epochs(self, numbers, *, is_shuffled=True):
+        """Read `numbers` three times, and return the share of the last pass that memory serves."""
+        for seed in range(3):
+            share = self.read(random.Random(seed).sample(numbers, len(numbers)) if is_shuffled else numbers)
+        return share
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+@pytest.mark.parametrize("old_dim", [64, 16_384])
+@pytest.mark.parametrize(
+    ("entries", "size"), [(ENTRIES, 100), (ENTRIES, 760), pytest.param(110_000, 100_000, marks=pytest.mark.soak)]
+)
+def test_data_set_that_fits_is_in_memory_for_its_third_pass(entries, size, old_dim, is_shuffled):
+    assert FullMemory(entries, old_dim).read_epochs(range(size), is_shuffled=is_shuffled) > 0.99
+
+
+@pytest.mark.parametrize("memories", [1.2, 2, 5])
+@pytest.mark.parametrize("held", [0, ENTRIES // 20])
+def test_shuffled_data_set_that_does_not_fit_leaves_larger_entries_in_memory(memories, held):
+    full = FullMemory(old_dim=16_384)
+    for number in range(held):
+        full.memory.put(full.entry_of(number))
+    full.read_epochs(range(int(memories * ENTRIES)))
+    assert full.admitted < 0.05 * ENTRIES
+
+
+def test_part_of_a_data_set_that_is_in_memory_counts_toward_its_size():
+    full = FullMemory(old_dim=16_384)
+    for number in range(600, 1000):
+        full.memory.put(full.entry_of(number))
+    full.read_epochs(range(1000), is_shuffled=False)
+    assert full.admitted == 0
+
+
+def test_subset_that_fits_gets_in_after_epochs_that_did_not():
+    full = FullMemory(old_dim=16_384)
+    full.read_epochs(range(2 * ENTRIES))
+    assert full.read_epochs(range(700)) > 0.85
 
 
 def test_shuffled_epochs_admit_few_entries():
-    scan_filter = ScanFilter()
-    for seed in range(3):
-        assert count_admitted(scan_filter, random.Random(seed).sample(range(4000), 4000)) < 400
+    full = FullMemory()
+    full.read_epochs(range(4000))
+    assert full.admitted < 400
 
 
 def test_first_hits_are_admitted_only_while_some_are_soon_repeated():
-    scan_filter = ScanFilter()
-    assert count_admitted(scan_filter, [0, 0]) == 1
+    full = FullMemory()
+    full.read([0, 0])
+    assert full.admitted == 1
     for start in range(1, 1000, 50):
-        assert count_admitted(scan_filter, range(start, start + 50)) == 50
-        scan_filter.record_memory_hits([b"hot", b"%d" % start])
-    assert count_admitted(scan_filter, range(2000, 6000)) == ENTRIES / 8
+        full.read([*range(start, start + 50), start])
+    assert full.admitted == 1001
+    for start in range(2000, 4000, 50):
+        full.read([*range(start, start + 50), 951])  # A hot entry does not end the scan.
+    assert ENTRIES / 8 <= full.admitted - 1001 <= ENTRIES / 6
 
 
-@pytest.mark.parametrize(("entries", "tracked"), [(ENTRIES, ENTRIES), (10**6, TRACKED_KEYS_MAX)])
-def test_second_hit_is_admitted_during_a_scan_until_the_first_is_forgotten(entries, tracked):
-    scan_filter = ScanFilter()
-    assert count_admitted(scan_filter, range(tracked + 1), entries) == 0
-    assert [count_admitted(scan_filter, [number], entries) for number in (0, 2)] == [0, 1]
+def test_quick_second_hit_is_admitted_during_a_loop_that_does_not_fit():
+    full = FullMemory()
+    full.read_epochs(range(1000), is_shuffled=False)
+    full.read([0, 900])
+    assert [full.read([number]) for number in (900, 0)] == [1, 0]
+
+
+def test_table_follows_the_size_of_memory_up_to_its_bound(monkeypatch):
+    monkeypatch.setattr(scan_filter, "ROWS_MAX", 1024)
+    for entries, rows in (100, 300), (ENTRIES, 1024):
+        full = FullMemory(entries, old_dim=4096)
+        full.read_epochs(range(2 * ENTRIES))
+        assert full.filter.rows == rows
+        assert full.admitted < 40
 
 
 @asynccontextmanager
