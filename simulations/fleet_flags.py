@@ -13,7 +13,7 @@ from .scenario import Scenario, apply_overrides, load_scenario
 # The flags that have the same name as their key in a scenario file.
 _SETTINGS = (
     *("workload", "devices", "model", "link", "policy", "memory", "disk"),
-    *("uplink", "site", "sites", "library", "cloud_ms", "hours", "seed", "image_key"),
+    *("uplink", "site", "sites", "library", "cloud_ms", "hours", "seed", "image_key", "image_urls"),
 )
 
 

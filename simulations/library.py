@@ -49,7 +49,8 @@ def add_library(requests: Requests, library: str, catalog: NDArray[np.int64], se
     in_library, warnings = np.isin(requests.ids, ids), list(requests.warnings)
     if share is None and requests.urls is not None:
         url_ids, images = requests.urls.T
-        in_library[images[np.isin(url_ids, ids)]] = True
+        listed = images[np.isin(url_ids, ids)]
+        in_library |= np.isin(requests.ids, requests.ids[listed])  # An image has the same ID for every encoder.
     if share is None and not in_library.any():
         warnings.append(f"the log requests none of the library's {len(ids):,} images; list them as the log names them")
     return replace(requests, in_library=in_library, library_images=len(ids), warnings=warnings)

@@ -10,13 +10,20 @@ from __future__ import annotations
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress, count
+from itertools import compress
 from zlib import crc32
 
 import numpy as np
 
-from .log_lines import find_image_requests, parse_access_log
-from .log_sizes import CONTRAST, FEW_SIZES, FORMATS_MAX, find_recurring, label_files, list_tolerances
+from .log_sizes import (
+    CONTRAST,
+    FEW_SIZES,
+    FORMATS_MAX,
+    find_recurring,
+    label_files,
+    list_tolerances,
+    may_differ_by_handshakes,
+)
 
 IMAGE_KEYS = {
     "auto": "URLs and sizes",
@@ -32,38 +39,35 @@ SAMPLED_REQUESTS_MAX = 20_000
 _RUN_REQUESTS = 100
 _REPEATS_MIN = 8
 _UNIQUE_SHARE = 0.9
-_SIZE_DIGITS_MAX = 18  # Fits in 64 bits.
+
+Response = tuple[str, str, int, bool]
+"""A URL, its HTTP status, the logged size, and whether that size is known to be the body's alone."""
 
 
 class LogImages:
-    """The image of each request that `find_image_requests` finds in `lines`. Other lines count as `skipped`."""
+    """The image of each of a log's requests, which are numbered from 0."""
 
-    def __init__(self, lines: Iterable[str], skipped: Counter[str], image_key: str) -> None:
-        responses = _Responses(lines, skipped)
-        self._is_request = responses.is_request
+    def __init__(self, logged: Iterable[Response], image_key: str) -> None:
+        responses = _Responses(logged)
+        self.is_complete = bytearray(len(responses.sizes))
+        """Whether each request downloaded its whole image."""
         self._image_key = image_key
         self._images = array("I", [0]) * len(responses.sizes)
-        self._is_complete = bytearray(len(responses.sizes))
         self._counts = dict.fromkeys(IMAGE_KEYS, 0)
         self._choices: Counter[str] = Counter()
+        self._handshake_urls = 0
         for requests in responses.group_by_path():
             self._judge_path(responses, requests)
+        self._names = [""] * self._counts[image_key]
+        self._taken_urls: set[str] = set()
 
-    def read_rows(self, lines: Iterable[str]) -> Iterator[tuple[int, Sequence[str], str]]:
-        """Read the same `lines` again, and yield each request's line number, row with its image's name, and URL.
-
-        The name is the image's first URL, followed by its number if an earlier image has that name.
-        """
-        names = [""] * self._counts[self._image_key]
-        taken = set()
-        numbers = compress(count(1), self._is_request)
-        rows = parse_access_log(compress(lines, self._is_request), Counter())
-        for line, (_, cells), image, is_complete in zip(numbers, rows, self._images, self._is_complete, strict=False):
-            time, device, url, size = cells
-            if not names[image]:
-                names[image] = f"{url} {image}" if url in taken else url
-                taken.add(url)
-            yield line, (time, device, names[image], size if is_complete else ""), url
+    def name_image(self, request: int, url: str) -> str:
+        """Return the name of a request's image: its first URL, and its number if an earlier image has that name."""
+        image = self._images[request]
+        if not self._names[image]:
+            self._names[image] = f"{url} {image}" if url in self._taken_urls else url
+            self._taken_urls.add(url)
+        return self._names[image]
 
     def warnings(self) -> list[str]:
         """Say how the images were told apart, if another `--image-key` would give another number of them."""
@@ -74,6 +78,9 @@ class LogImages:
         parts = [f"the log's {IMAGE_KEYS[self._image_key]} give {_format_count(images, 'image')}"]
         if self._image_key == "auto":
             parts += [f"on {_format_count(paths, 'path')}, {choice}" for choice, paths in self._choices.items()]
+            if self._handshake_urls:
+                urls = _format_count(self._handshake_urls, "URL")
+                parts.append(f"on {urls}, sizes that may differ only by a TLS handshake were merged into one image")
         return ["; ".join([*parts, ", ".join(others)])]
 
     def _judge_path(self, responses: _Responses, requests: Sequence[int]) -> None:
@@ -99,19 +106,26 @@ class LogImages:
     def _split_by_size(self, responses: _Responses, requests: Sequence[int]) -> list[str]:
         """Number the images of requests that only their sizes can tell apart, and describe how."""
         sizes = array("q", [responses.sizes[request] for request in requests if responses.sizes[request]])
-        files = iter(label_files(sizes, responses.overhead_bytes))
+        by_size = label_files(sizes, responses.overhead_bytes)
+        has_handshakes = len(set(by_size) - {0}) > 1 and may_differ_by_handshakes(
+            list(compress(sizes, by_size)), responses.overhead_bytes
+        )
+        if has_handshakes:
+            by_size = [min(label, 1) for label in by_size]
+            self._handshake_urls += 1
+        files = iter(by_size)
         labels = array("q")
         for request in requests:
             label = next(files) if responses.sizes[request] else 0
             labels.append(label)
-            self._is_complete[request] = label > 0
+            self.is_complete[request] = label > 0
         images = len(set(labels) - {0}) or 1
         self._counts["auto"] += images
         self._assign(requests, labels, self._counts["auto"])
         choices = []
         if images > 1:
             choices.append("changing sizes count as new images")
-        if images < len(set(sizes)):
+        if images < len(set(sizes)) and not has_handshakes:
             choices.append("sizes that differ slightly or fall short count as one image")
         return choices
 
@@ -128,8 +142,7 @@ class LogImages:
 class _Responses:
     """The path, query and size of each request, as numbers. A partial or conditional download has the size 0."""
 
-    def __init__(self, lines: Iterable[str], skipped: Counter[str]) -> None:
-        self.is_request = bytearray()  # By line.
+    def __init__(self, logged: Iterable[Response]) -> None:
         self.paths = array("I")
         self.urls = array("q")
         self.sizes = array("q")
@@ -141,12 +154,11 @@ class _Responses:
         self._votes: Counter[int] = Counter()
         """For each parameter, the paths on which it selects the image, minus those on which it does not."""
         numbers: dict[str, int] = {}
-        for line, match in find_image_requests(lines, skipped):
-            self.is_request += b"\1".rjust(line - len(self.is_request), b"\0")
-            url, status, logged = match.group("url", "status", "bytes")
+        for url, status, size, is_body_size in logged:
             path, _, query = url.partition("?")
-            size = 0 if logged == "-" else int(logged[:_SIZE_DIGITS_MAX])
-            if status == "304":
+            if is_body_size:
+                self.overhead_bytes = self.overhead_bytes or 0
+            elif status == "304":
                 self.overhead_bytes = max(size, self.overhead_bytes or 0)
             self.paths.append(numbers.setdefault(path, len(numbers)))
             self.urls.append(hash(url))
@@ -203,6 +215,8 @@ class _Responses:
             selects = _predicts_size(keys, remainders, sizes, self.overhead_bytes)
             if self._has_one_size and any(sizes):
                 selects = len(set(keys)) <= _UNIQUE_SHARE * len(keys)  # Only a signature can be told without sizes.
+            elif selects and may_differ_by_handshakes(list(filter(None, sizes)), self.overhead_bytes):
+                selects = self._votes[name] >= 0  # A signature may seem to select, so the other paths decide.
             elif selects is not None:
                 self._votes[name] += 1 if selects else -1
             elif self._votes[name]:

@@ -8,9 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from ..client.images.files import has_image_extension
-
-ACCESS_LOG_COLUMNS = ("time", "device", "image", "bytes")
+JQ_HINT = "Convert with: jq -c '.[]' FILE"
 CLIENT_CHARS_MAX = 1024
 """How much of the text before a request's time is searched for the client."""
 # The common and combined log formats of nginx and Apache, from the time on.
@@ -24,8 +22,6 @@ _DECORATION = re.compile(r'\x1b\[[\d;]*[A-Za-z]| \([^()]*\)|, ?[^\s,"]+', re.ASC
 # IPv6, or else IPv4, to which grep may have attached a file name.
 _ADDRESS = re.compile(r"((?=.*::|(?:\w+:){7})[\da-fA-F:.]+(?:%\w+)?)|(?:.*[:|=])?(\d+\.\d+\.\d+\.\d+)", re.ASCII)
 _JSON_START = re.compile(r'\s*(?:\{|\[\s*(?:[{\["\]]|$))')
-# OK, Partial Content and Not Modified all mean that someone viewed the image.
-_VIEWED_STATUSES = ("200", "206", "304")
 
 
 def is_json(line: str) -> bool:
@@ -52,37 +48,25 @@ def parse_json_lines(lines: Iterable[str]) -> Iterator[tuple[int, dict[str, obje
         except (ValueError, RecursionError):
             parsed = None
         if not isinstance(parsed, dict):
-            raise ValueError(f"line {number}: {text[:80]!r} is not a JSON object. Convert with: jq -c '.[]' FILE")
+            raise ValueError(f"line {number}: {text[:80]!r} is not a JSON object. {JQ_HINT}")
         yield number, parsed
 
 
-def parse_access_log(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Yield the line number and the `ACCESS_LOG_COLUMNS` values of each successful GET of an image.
+def parse_access_log(lines: Iterable[tuple[int, str]], skipped: Counter[str]) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Yield the number of each request's line, with its time, method, URL, status, size and text for `find_client`.
 
-    All other lines that are not blank are counted in `skipped`, by reason.
+    The other numbered `lines` are counted in `skipped`, unless they are blank.
     """
-    for number, match in find_image_requests(lines, skipped):
-        device = _find_client(match.string[: match.start()][-CLIENT_CHARS_MAX:])
-        size = match["bytes"] if match["status"] == "200" else ""
-        yield number, (match["time"], device, match["url"], size)
-
-
-def find_image_requests(lines: Iterable[str], skipped: Counter[str]) -> Iterator[tuple[int, re.Match[str]]]:
-    """Yield the line number of each successful GET of an image, and a match with its time, url, status and bytes."""
-    for number, line in enumerate(lines, 1):
-        if (match := _REQUEST.search(line)) is None:
-            if line.strip():
-                skipped["not in access log format"] += 1
-        elif match["method"] != "GET" or match["status"] not in _VIEWED_STATUSES:
-            skipped["not a successful GET"] += 1
-        elif not has_image_extension(match["url"].partition("?")[0]):
-            skipped["not an image URL"] += 1
-        else:
-            yield number, match
+    for number, line in lines:
+        if match := _REQUEST.search(line):
+            # A malformed request has neither a method nor a URL.
+            yield number, (*match.groups("?"), line[: match.start()][-CLIENT_CHARS_MAX:])
+        elif line.strip():
+            skipped["not in access log format"] += 1
 
 
 @functools.lru_cache(maxsize=4096)
-def _find_client(text: str) -> str:
+def find_client(text: str) -> str:
     """Return the client from text that ends with the client, its identd name (usually "-") and its user.
 
     Counting words is not enough, because anything may precede the client, and a user's name may contain spaces.

@@ -30,6 +30,7 @@ def list_tolerances(sizes: Sequence[int], overhead_bytes: int | None) -> list[in
     """Return the amounts by which the sizes of one file might differ, from the largest down to 0.
 
     `overhead_bytes` is the log's largest size for a response without a body, or None if it has no such response.
+    It is 0 if the log is known to count only bodies.
     """
     widest = min(HEADER_BYTES, max(sizes) // 8)
     if overhead_bytes == 0:
@@ -71,7 +72,7 @@ def label_files(sizes: Sequence[int], overhead_bytes: int | None) -> Sequence[in
     distinct = len(set(sizes))
     if distinct <= 1:
         return sizes
-    runs = 1 + sum(before != after for before, after in pairwise(sizes))
+    runs = _count_runs(sizes)
     if runs == distinct and FORMATS_MAX < runs <= len(sizes) / 2:
         return sizes  # Each size repeats and then never returns, which headers would not explain.
     files = find_recurring(sizes, overhead_bytes)
@@ -80,6 +81,25 @@ def label_files(sizes: Sequence[int], overhead_bytes: int | None) -> Sequence[in
     labels = [files.get(size, size) for size in sizes]
     aborted = _find_aborted(labels)
     return [0 if label in aborted else label for label in labels]
+
+
+def may_differ_by_handshakes(sizes: Sequence[int], overhead_bytes: int | None) -> bool:
+    """Return whether `sizes` are few and close enough to be one file, sent with and without a TLS handshake."""
+    distinct = set(sizes)
+    if overhead_bytes == 0 or not 1 < len(distinct) <= FEW_SIZES:
+        return False
+    if max(distinct) - min(distinct) > min(HANDSHAKE_BYTES_MAX, max(distinct) // 4):
+        return False
+    if len(distinct) <= FORMATS_MAX:
+        return True
+    # Further sizes must repeat and return, which those of a camera do only if it pads its frames.
+    returns = _count_runs(sizes) - len(distinct)
+    is_padded = math.gcd(PADDING_BYTES_MAX, *distinct) > FRAMING_BYTES
+    return len(sizes) >= 2 * len(distinct) and 2 * returns >= len(distinct) and not is_padded
+
+
+def _count_runs(sizes: Sequence[int]) -> int:
+    return 1 + sum(before != after for before, after in pairwise(sizes))
 
 
 def _find_aborted(sizes: Sequence[int]) -> set[int]:

@@ -168,9 +168,10 @@ def _load_log(scenario: Scenario) -> Requests:
         status = path.stat()
     except OSError as error:
         raise InvalidValue(f"{path}: {error.strerror}") from error
-    return _read_version(path, (status.st_ino, status.st_size, status.st_mtime_ns), scenario.image_key, has_list)
+    version = status.st_ino, status.st_size, status.st_mtime_ns
+    return _read_version(path, version, scenario.image_key, scenario.image_urls, has_list)
 
 
 @functools.lru_cache(maxsize=1)
-def _read_version(path: Path, version: tuple[int, ...], image_key: str, with_urls: bool) -> Requests:
-    return read_log(path, image_key, with_urls=with_urls)
+def _read_version(path: Path, version: tuple[int, ...], image_key: str, image_urls: str, with_urls: bool) -> Requests:
+    return read_log(path, image_key, image_urls=image_urls, with_urls=with_urls)

@@ -3,40 +3,36 @@
 from __future__ import annotations
 
 import csv
-import gzip
+import functools
 import importlib
 import itertools
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, NoReturn, TextIO
+from typing import Any, NoReturn
 
 from ..common.extras import install_command
-from ..common.text_files import choose_error_handler, detect_encoding
 from ..protocol.errors import InvalidValue
 from . import log_lines
-from .cells import UNITS, NumberParser, TimeParser, has_regional_date, is_time
-from .log_images import LogImages
+from .cells import UNITS, NumberParser, TimeParser, is_time
+from .log_text import LINE_LIMIT, LogText
 
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_LINES = 50
 """The number of lines to search for a header, since an export may begin with a title or other preamble."""
 STARTUP_LINES_MAX = 100_000
 """The number of lines to search for a web server's first request."""
+_HOST_COLUMNS = ("host", "hostname")
+_ADDRESS_COLUMNS = ("client", "clientip", "remoteaddr", "ip")
+_URL_COLUMNS = ("path", "url", "uri", "requesturi")
 # Alternative column names in order of preference, normalized to lowercase without separators.
 _COLUMN_ALIASES = {
     "time": ("timestamp", "ts", "@timestamp", "datetime", "timelocal", "timeiso8601"),
-    "device": (
-        *("deviceid", "devicename", "camera", "cameraid", "robot", "kiosk"),
-        *("host", "hostname", "client", "clientip", "remoteaddr", "ip"),
-    ),
-    "digest": (
-        *("sha256", "image", "imageid", "picture", "photo", "file", "filename"),
-        *("path", "url", "uri", "requesturi"),
-    ),
+    "device": ("deviceid", "devicename", "camera", "cameraid", "robot", "kiosk", *_HOST_COLUMNS, *_ADDRESS_COLUMNS),
+    "digest": ("sha256", "image", "imageid", "picture", "photo", "file", "filename", *_URL_COLUMNS),
     "bytes": ("size", "filesize", "length", "contentlength", "bodybytessent", "bytessent"),
     "encoder": ("encodername", "model", "modelname"),
     "version": ("encoderversion", "modelversion"),
@@ -45,9 +41,17 @@ _COLUMN_ALIASES = {
     "node_id": ("nodeid",),
 }
 _COLUMN_ALIASES |= {"key": ("digest", *_COLUMN_ALIASES["digest"]), "size": ("bytes", *_COLUMN_ALIASES["bytes"])}
+WEB_COLUMNS = {
+    "status": ("statuscode", "httpstatus", "httpstatuscode", "responsestatus", "responsecode", "status"),
+    "method": ("requestmethod", "httpmethod", "method"),
+    "url": ("requesturi", *_URL_COLUMNS),  # nginx's uri lacks the query string.
+    "body_size": ("bodybytessent", "filesize", "contentlength"),
+    "size": ("bytessent", "bytes", "size", "length"),
+    "client": _ADDRESS_COLUMNS,
+}
+"""The cells that end each row, with their names in a header. They are empty unless the image column holds URLs."""
 _NODE_LOG_COLUMNS = ("time", "device", "digest", "encoder", "entry_bytes", "node_id")
 _WORD_SEPARATORS = re.compile(r"[\s_-]+")
-_GZIP, _WORKBOOK = b"\x1f\x8b", b"PK\x03\x04"
 
 _UNIT = re.compile(rf"(.+?)[ _]*[ _(\[/](?:in )?({'|'.join(UNITS)})[)\]]?")
 
@@ -60,10 +64,10 @@ def is_path(text: str) -> bool:
 
 
 class TableReader:
-    """Reads the `required` and `optional` columns of a file. The first required column is the timestamp.
+    """Reads a file's `required` and `optional` columns. The former start with the time and end with the image.
 
     A header may list the columns in any order and include others. Without a header they must be in the given order,
-    and the `named_only` columns, which come last in each row, are empty.
+    and the `named_only` columns, which follow them in each row, are empty.
     """
 
     def __init__(
@@ -72,87 +76,71 @@ class TableReader:
         required: Sequence[str],
         optional: Sequence[str],
         named_only: Sequence[str] = (),
-        image_key: str = "auto",
     ) -> None:
         self.path = path
         self.names = (*required, *optional, *named_only)
+        self.image_index = len(required) - 1
         self.header_names: Sequence[str] = self.names
         """The column names in the latest header, with "" for absent columns. Without a header, this is `names`."""
         self.numbers = NumberParser(",")
         self.times = TimeParser(self.numbers)
-        self.first_line = 0
-        """The line number of the first data row, once it has been read."""
         self.part = 0
         """Which of several concatenated files the latest row came from. Each repeated header starts one."""
-        self.url = ""
-        """The URL of the latest row, if the file is a web server's log. The row itself has its image's name."""
-        self._image_key = image_key
-        self._image_warnings: list[str] = []
-        self._skipped: Counter[str] = Counter()
+        self.skipped: Counter[str] = Counter()
+        """The lines that the latest reading has skipped, by reason."""
+        self.text = LogText(path)
+        self._is_parquet = path.name.lower().endswith(".parquet")
         self._required = len(required)
         self._positional = len(required) + len(optional)
         self._columns = required, optional, named_only
         self._expected_columns = ",".join(required) + "".join(f"[,{name}]" for name in optional)
 
-    def rows(self) -> Iterator[Row]:
-        """Yield the line number and cells of each row, with "" for missing cells.
+    def rows(self, *, skip_long: bool, only: bytearray | None = None) -> Iterator[Row]:
+        """Read the file from its start, and yield each row's line number and cells, with "" for missing cells.
 
         The `numbers` and `times` parsers are configured for the file before the first row is yielded.
+
+        Args:
+            skip_long: Whether to skip a line that is too long, instead of refusing the file.
+            only: A flag for each line from the first, which says whether to yield its row.
 
         Raises:
             InvalidValue: If the file is unreadable or malformed. The message includes the file and line.
         """
+        self.part = 0
+        self.skipped = Counter()
         try:
-            rows = self._read()
-            for first in rows:
-                self.first_line = first[0]
-                if has_regional_date(first[1][0]):
-                    lookahead = TableReader(self.path, *self._columns)
-                    self.times.infer_date_order(cells[0] for _, cells in lookahead._read())
-                yield first
-                yield from rows
+            if self.is_access_log:
+                yield from self._read_access_log(only)
+            else:
+                rows = self._read_parquet() if self._is_parquet else self._read_text(skip_long=skip_long)
+                yield from rows if only is None else _select_rows(rows, only)
         except (OSError, EOFError, zlib.error) as error:
             raise InvalidValue(f"{self.path}: {getattr(error, 'strerror', None) or error}") from error
+        if self.text.long_lines:
+            self.skipped[f"longer than {LINE_LIMIT}"] = self.text.long_lines
 
-    def warnings(self) -> list[str]:
-        """Describe the lines that `rows` has skipped, and how it told images apart."""
-        warnings = [f"skipped {count:,} of the log's lines: {reason}" for reason, count in self._skipped.items()]
-        if self._image_key != "auto" and not self.url:
-            warnings.append("--image-key has no effect, because the log is a table and not a web server's access log")
-        return warnings + self._image_warnings
+    def infer_date_order(self) -> None:
+        """Search the file for a date that tells `times` the order of day and month."""
+        lookahead = TableReader(self.path, *self._columns)
+        self.times.infer_date_order(cells[0] for _, cells in lookahead.rows(skip_long=True))
 
-    def _read(self) -> Iterator[Row]:
-        return self._read_parquet() if self.path.name.lower().endswith(".parquet") else self._read_text()
-
-    def _read_text(self) -> Iterator[Row]:
-        """Yield the rows of a plain or gzipped text file. The format is detected from the content, not the name."""
-        if self.path.is_fifo() or self.path.is_char_device():
-            raise InvalidValue(f"{self.path}: a log is read more than once, so it cannot be a pipe. Save it to a file.")
-        with self.path.open("rb") as start:
-            magic = start.read(4)
-        if magic == _WORKBOOK:
-            raise InvalidValue(f"{self.path}: a workbook or ZIP archive cannot be read. Save the table as CSV.")
-        open_file: Any = gzip.open if magic.startswith(_GZIP) else open
-        with open_file(self.path, "rb") as start:
-            encoding = detect_encoding(start.read(4))
-        with open_file(self.path, "rt", newline="", encoding=encoding, errors=choose_error_handler(encoding)) as file:
-            head = list(itertools.islice(file, HEAD_LINES))
-            is_access_log = self._is_access_log(head, file)
-            file.seek(0)
-            if is_access_log:
-                yield from self._read_access_log(file)
-            elif log_lines.is_json(next(filter(str.strip, head), "")):
-                yield from self._read_json(file)
-            else:
-                yield from self._read_csv(file, head)
+    def _read_text(self, *, skip_long: bool) -> Iterator[Row]:
+        """Return the rows of JSON Lines or CSV. The format is detected from the content, not the name."""
+        rest = self.text.read_lines(skip_long=skip_long)
+        head = list(itertools.islice(rest, HEAD_LINES))
+        lines = itertools.chain(head, rest)
+        if log_lines.is_json(next(filter(str.strip, head), "")):
+            return self._read_json(lines)
+        return self._read_csv(lines, head)
 
     # -- JSON Lines and access logs --------------------------------------------------------------------------------
 
-    def _read_json(self, file: TextIO) -> Iterator[Row]:
+    def _read_json(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yield rows from JSON Lines. Objects that lack a required column are skipped as unrelated log events."""
         pickers: dict[tuple[str, ...], Any] = {}
         try:
-            for line, event in log_lines.parse_json_lines(file):
+            for line, event in log_lines.parse_json_lines(lines):
                 if (keys := tuple(event)) not in pickers:
                     indices = self._match_columns(keys)
                     is_request = -1 not in indices[: self._required]
@@ -162,41 +150,45 @@ class TableReader:
                 if (pick := pickers[keys]) is not None:
                     yield line, ["" if cell is None else str(cell) for cell in pick((*event.values(), None))]
                 else:
-                    self._skipped["a required field is missing"] += 1
+                    self.skipped["a required field is missing"] += 1
         except ValueError as error:
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}, {error}") from None
         if pickers and not any(pickers.values()):
             self._raise_missing_column(next(iter(pickers)))
 
-    def _is_access_log(self, head: Sequence[str], rest: TextIO) -> bool:
-        """Return whether a web server's request precedes any header, below which it would be a cell of a table."""
+    @functools.cached_property
+    def is_access_log(self) -> bool:
+        """Whether a line in the common log format precedes any header, below which it would be a cell of a table."""
+        if self._is_parquet:
+            return False
+        rest = self.text.read_lines(skip_long=True)
+        head = list(itertools.islice(rest, HEAD_LINES))
         for index, line in enumerate(itertools.islice(itertools.chain(head, rest), STARTUP_LINES_MAX)):
             if log_lines.is_access_log(line):
                 _, header_line, _ = self._detect_layout(head[:index])
                 return not header_line
         return False
 
-    def _read_access_log(self, file: TextIO) -> Iterator[Row]:
-        pick, line = itemgetter(*self._match_columns(log_lines.ACCESS_LOG_COLUMNS)), 0
+    def _read_access_log(self, only: bytearray | None) -> Iterator[Row]:
+        """Yield rows that have only a time and the `WEB_COLUMNS`. Their client is text for `find_client`."""
         self._configure_parsers(",", "")
-        images = LogImages(file, self._skipped, self._image_key)
-        self._image_warnings = images.warnings()
-        file.seek(0)
-        for line, cells, url in images.read_rows(file):
-            self.url = url
-            yield line, pick((*cells, ""))
-        if not line:
-            raise InvalidValue(f"{self.path}: no image requests found; expected URLs that end in .jpg, .png or similar")
+        self.header_names = [""] * len(self.names)
+        blanks = self.header_names[1:]
+        lines: Iterator[tuple[int, str]] = enumerate(self.text.read_lines(skip_long=True), 1)
+        if only is not None:
+            lines = itertools.compress(lines, only)
+        for line, (time, method, url, status, size, client) in log_lines.parse_access_log(lines, self.skipped):
+            yield line, [time, *blanks, status, method, url, "", size, client]
 
     # -- CSV ------------------------------------------------------------------------------------------------------
 
-    def _read_csv(self, file: TextIO, head: Sequence[str]) -> Iterator[Row]:
+    def _read_csv(self, lines: Iterable[str], head: Sequence[str]) -> Iterator[Row]:
         separator, header_line, indices = self._detect_layout(head)
         first = next(filter(str.strip, head), "").strip()
         if first and not header_line and not any(map(str.isdigit, first)):  # A data row would have a timestamp.
             expected = self._expected_columns.replace("digest", "image")  # An image column accepts names and digests.
             raise InvalidValue(f"{self.path}: unrecognized header {first[:80]!r}; name the columns {expected}")
-        reader = csv.reader(file, delimiter=separator)
+        reader = csv.reader(lines, delimiter=separator)
         try:
             yield from self._read_csv_rows(reader, header_line, indices)
         except csv.Error as error:
@@ -204,7 +196,8 @@ class TableReader:
 
     def _detect_layout(self, head: Sequence[str]) -> tuple[str, int, list[int]]:
         """Return the CSV separator, the header's line number (0 if there is none) and the index of each column."""
-        headerless = ",", 0, [index if index < self._positional else -1 for index in range(len(self.names))]
+        width = len(self.names) + len(WEB_COLUMNS)
+        headerless = ",", 0, [index if index < self._positional else -1 for index in range(width)]
         for separator in SEPARATORS:
             reader = csv.reader(head, delimiter=separator)
             try:
@@ -260,11 +253,13 @@ class TableReader:
             indices.append(-1 if matched is None else candidates.index(matched))
         if -1 not in indices[: self._required]:
             self.header_names = ["" if index < 0 else cells[index] for index in indices]
-        return indices
+            if self.header_names[self.image_index] in _URL_COLUMNS:
+                return indices + _match_web_columns(cells, self.header_names)
+        return indices + [-1] * len(WEB_COLUMNS)
 
     def _raise_missing_column(self, row: Sequence[str]) -> NoReturn:
         indices = self._match_columns(row)
-        missing = next(name for name, index in zip(self.names, indices, strict=True) if index < 0)
+        missing = self.names[indices.index(-1)]
         available = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
         raise InvalidValue(f"{self.path}: missing column {missing}; found {available[:200]}")
 
@@ -276,7 +271,7 @@ class TableReader:
         header: list[str] = []
         while reader.line_num < header_line:
             if _has_text(header):
-                self._skipped["above the header"] += 1
+                self.skipped["above the header"] += 1
             header = next(reader)
         width = len(header) or self._positional
         time_name = header[indices[0]] if header else self.names[0]
@@ -320,15 +315,37 @@ class TableReader:
             indices = self._parse_header(header) or self._raise_missing_column(header)
             self._configure_parsers(",", header[indices[0]])
             line = 0
-            for batch in file.iter_batches(columns=[header[index] for index in indices if index >= 0]):
-                columns = [
-                    _column_to_strings(arrow, batch.column(header[index])) if index >= 0 else None for index in indices
-                ]
-                for cells in zip(*(column or [""] * len(batch) for column in columns), strict=True):
+            used = {index: header[index] for index in indices if index >= 0}
+            for batch in file.iter_batches(columns=list(used.values())):
+                columns = {-1: [""] * len(batch)}
+                for index, name in used.items():
+                    columns[index] = _column_to_strings(arrow, batch.column(batch.schema.names.index(name)))
+                for cells in zip(*(columns[index] for index in indices), strict=True):
                     line += 1
                     yield line, cells
         except ValueError as error:  # Raised by pyarrow for a corrupt or non-Parquet file.
             raise error if isinstance(error, InvalidValue) else InvalidValue(f"{self.path}: {error}") from None
+
+
+def _match_web_columns(header: Sequence[str], matched: Sequence[str]) -> list[int]:
+    """Return the index of each of the `WEB_COLUMNS` (-1 if absent), given the names `matched` by the other columns."""
+    indices = {}
+    for column, aliases in WEB_COLUMNS.items():
+        indices[column] = next((header.index(alias) for alias in aliases if alias in header), -1)
+    if not any(name in matched for name in (*_HOST_COLUMNS, *_ADDRESS_COLUMNS)):
+        indices["client"] = -1  # A host is the server's name, but a column such as camera does name the device.
+    if indices["size"] >= 0 and header[indices["body_size"]] == "contentlength":
+        indices["body_size"] = -1  # nginx's content_length is that of the request.
+    return list(indices.values())
+
+
+def _select_rows(rows: Iterable[Row], flags: bytearray) -> Iterator[Row]:
+    """Yield the rows whose lines are flagged. Stop at the last flag, because a server may be appending to the file."""
+    for line, cells in rows:
+        if line <= len(flags) and flags[line - 1]:
+            yield line, cells
+        if line >= len(flags):
+            return
 
 
 def _is_node_row(row: Sequence[str], header: Sequence[str]) -> bool:

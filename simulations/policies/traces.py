@@ -14,6 +14,7 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ..entry_sizes import fill_from_encoder
 from ..log_encoders import ENCODER_COLUMNS, LogEncoders
+from ..log_reader import LogReader
 from ..tables import TableReader
 
 U64_SUFFIX = ".u64.gz"
@@ -31,11 +32,11 @@ class Trace:
     warnings: tuple[str, ...] = field(default=(), compare=False)
 
 
-def read(path: Path, image_key: str = "auto") -> Trace:
+def read(path: Path, image_key: str = "auto", image_urls: str = "") -> Trace:
     """Read a trace from a log or a `.u64.gz` file. Raises `InvalidValue` if it is unreadable, malformed or empty."""
     is_u64 = path.name.lower().endswith(U64_SUFFIX)
     name = Path(path.stem if path.suffix.lower() == ".gz" else path).stem
-    trace = _read_u64(name, path) if is_u64 else _read_table(name, path, image_key)
+    trace = _read_u64(name, path) if is_u64 else _read_table(name, path, image_key, image_urls)
     if not trace.keys:
         raise InvalidValue(f"{path}: the file contains no requests")
     return trace
@@ -53,19 +54,20 @@ def _read_u64(name: str, path: Path) -> Trace:
     return Trace(name, keys.tolist(), [1] * len(unique))
 
 
-def _read_table(name: str, path: Path, image_key: str) -> Trace:
+def _read_table(name: str, path: Path, image_key: str, image_urls: str) -> Trace:
     """Read a tabular trace and sort it by time. Each key gets the first size given for it, or else the mean.
 
     The same key is a separate entry for each encoder. The `entry_bytes` of a node's log take precedence over `size`.
     """
-    table = TableReader(path, ("time", "key"), ("size",), (*ENCODER_COLUMNS, "entry_bytes"), image_key)
+    table = TableReader(path, ("time", "key"), ("size",), (*ENCODER_COLUMNS, "entry_bytes"))
+    reader = LogReader(table, image_key, image_urls)
     encoders = LogEncoders()
     ids_by_encoder: defaultdict[int, dict[str, int]] = defaultdict(dict)
     keys: list[int] = []
     sizes: list[int] = []
     times = array("d")
     entry_sizes, key_encoders = array("q"), array("q")
-    for line, (timestamp, key, size, encoder, version, entry_size) in table.rows():
+    for line, (timestamp, key, size, encoder, version, entry_size) in reader.rows():
         encoder_number = encoders.record(encoder, version)
         key_ids = ids_by_encoder[encoder_number]
         try:
@@ -87,7 +89,9 @@ def _read_table(name: str, path: Path, image_key: str) -> Trace:
     sizes = np.where(known > 0, known, round(known[known > 0].mean()) if known.any() else 1).tolist()
     order = np.argsort(np.array(times, np.float64), kind="stable")
     has_cache_keys = table.header_names[1] == "key" and len(ids_by_encoder) == 1  # Unlike images, these need no model.
-    warnings = table.warnings() + ([] if has_cache_keys else encoders.warnings(has_sizes=any(entry_sizes)))
+    warnings = reader.warnings + ([] if has_cache_keys else encoders.warnings(has_sizes=any(entry_sizes)))
+    if reader.caveat:
+        warnings.append(reader.caveat)
     return Trace(name, np.array(keys, np.int64)[order].tolist(), sizes, tuple(warnings))
 
 

@@ -17,6 +17,7 @@ from ..cells import AmbiguousValue
 from ..entry_sizes import fill_from_encoder
 from ..log_devices import LogDevices
 from ..log_encoders import ENCODER_COLUMNS, LogEncoders
+from ..log_reader import LogReader
 from ..tables import TableReader
 from .requests import REQUESTS_MAX, Requests
 
@@ -27,7 +28,7 @@ _DIGEST_COLUMNS = ("digest", "sha256")
 _STRIP_CHARS = " \t\u00a0\"'=`"  # Spreadsheets write ="12" to force text, and pasted values may include quotes.
 
 
-def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) -> Requests:
+def read_log(path: Path, image_key: str = "auto", *, image_urls: str = "", with_urls: bool = False) -> Requests:
     """Read requests from a table with the columns time, device, digest and some optional ones.
 
     Any other image identifier may replace the digest. `bytes` is the image's file size, `entry_bytes` is the size of
@@ -36,11 +37,13 @@ def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) ->
     An image gets a separate number and digest for each encoder, so that only requests for the same encoder can hit.
 
     For a web server's log, `image_key` is one of `IMAGE_KEYS`, and `with_urls` fills in `Requests.urls`.
+    `image_urls` is a regular expression that says which requests are for images.
 
     Raises:
         InvalidValue: If the log is unreadable, empty or malformed. The message includes the offending line.
     """
-    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site", "node_id"), image_key)
+    table = TableReader(path, COLUMNS, ("bytes",), (*ENCODER_COLUMNS, "entry_bytes", "site", "node_id"))
+    reader = LogReader(table, image_key, image_urls)
     encoders, writers = LogEncoders(), LogDevices()
     times, writer_ids, image_ids = array("d"), array("q"), array("q")
     site_ids, ids = array("q"), array("q")
@@ -50,7 +53,7 @@ def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) ->
     sizes: list[int] = []
     url_ids = array("q")
     entry_sizes, image_encoders = array("q"), array("q")
-    for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name, node_id) in table.rows():
+    for line, (timestamp, device, digest, size, encoder, version, entry_size, site_name, node_id) in reader.rows():
         if not encoder and "@" in size:  # A node's log without its header, as `tail` or `grep` leaves it.
             encoder, size = size, ""
         try:
@@ -83,8 +86,8 @@ def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) ->
         site_ids.append(site)
         writer_ids.append(writer)
         image_ids.append(image)
-        if with_urls and table.url:
-            url_ids.append(image_id(parse_digest(table.url, "image")))
+        if with_urls and reader.url:
+            url_ids.append(image_id(parse_digest(reader.url, "image")))
     if not times:
         raise InvalidValue(f"{path}: the file contains no requests")
     # Servers log slow responses out of order, and logs may have been concatenated.
@@ -92,7 +95,7 @@ def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) ->
     try:
         times_s = table.times.to_seconds(np.array(times, np.float64)[order])
     except AmbiguousValue as error:
-        raise InvalidValue(f"{path}, from line {table.first_line}: {error}") from None
+        raise InvalidValue(f"{path}, from line {reader.first_line}: {error}") from None
     devices = writers.resolve()
     urls = None
     if url_ids:
@@ -105,15 +108,17 @@ def read_log(path: Path, image_key: str = "auto", *, with_urls: bool = False) ->
         list(images),
         np.array(sizes, np.int64) if any(sizes) else None,
         devices.names,
-        table.warnings() + devices.warnings + encoders.warnings(has_sizes=any(entry_sizes)),
+        reader.warnings + devices.warnings + encoders.warnings(has_sizes=any(entry_sizes)),
         fill_from_encoder(np.array(entry_sizes), np.array(image_encoders)) if any(entry_sizes) else None,
         encoders.most_requested,
         ids=np.array(ids, np.int64),
         sites=np.array(site_ids, np.int64)[order] if len(sites) > 1 else None,
         site_names=site_names,
         has_node_ids=writers.has_ids,
-        addresses=devices.names if table.url else (),
+        addresses=devices.names if reader.has_addresses else (),
         urls=urls,
+        is_web_log=bool(reader.url),
+        caveat=reader.caveat,
     )
 
 

@@ -55,6 +55,9 @@ class Requests:
     """The clients in a web server's log, before any are merged. Other workloads have none."""
     urls: NDArray[np.int64] | None = None
     """The ID of each URL in a web server's log and the first image that it served, with the shape (URLs, 2)."""
+    is_web_log: bool = False
+    caveat: str = ""
+    """A warning that these may not be the log's images, which belongs beside the verdict."""
 
     def __len__(self) -> int:
         return len(self.times)
@@ -63,6 +66,11 @@ class Requests:
     def active_devices(self) -> int:
         """The number of devices that send requests."""
         return len(np.unique(self.devices))
+
+    @property
+    def all_warnings(self) -> list[str]:
+        """The `warnings`, followed by any `caveat`."""
+        return [*self.warnings, self.caveat] if self.caveat else list(self.warnings)
 
     def device_name(self, device: int) -> str:
         """Return the device's name in the log, or a generated one."""

@@ -84,3 +84,10 @@ def test_scenarios_have_a_real_nodes_capacity():
 def test_invalid_flags_are_explained(command, reason, capsys):
     assert cli.main(command.split()) == 2
     assert reason in capsys.readouterr().err
+
+
+def test_repeated_workload_warns_that_only_the_last_counts(capsys):
+    load("--workload kiosks")
+    assert not capsys.readouterr().err
+    assert load("--workload first.log --workload kiosks").workload == "kiosks"
+    assert "only the last --workload counts, so 'first.log' is ignored" in capsys.readouterr().err

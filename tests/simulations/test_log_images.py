@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import tracemalloc
-from collections import Counter
 from hashlib import sha256
 
 import pytest
@@ -189,6 +188,40 @@ def test_signatures_are_not_kept_in_memory(tmp_path):
 @pytest.mark.parametrize("template", ["/thumb.bmp?id={image}", "/thumb.bmp?id={image}&signature={nonce}"])
 def test_query_selects_the_image_if_all_sizes_in_the_log_are_equal(tmp_path, template):
     urls = [template.format(image=number % 50, nonce=number) for number in range(400)]
-    lines = write(tmp_path, [(url, 200, 921_654) for url in urls]).read_text().splitlines()
-    rows = log_images.LogImages(lines, Counter(), "auto").read_rows(lines)
-    assert len({row[2] for _, row, _ in rows}) == 50
+    assert len(read_log(write(tmp_path, [(url, 200, 921_654) for url in urls])).ids) == 50
+
+
+@pytest.mark.parametrize("template", CATALOG_URLS[:5])
+@pytest.mark.parametrize("handshake_bytes", [1583, 5000])
+def test_handshakes_make_no_new_images(tmp_path, template, handshake_bytes):
+    rng = random.Random(1)
+    responses, truth = view_catalog(template, "")
+    responses = [(url, status, size + rng.choice([0, 1, handshake_bytes])) for url, status, size in responses]
+    assert hit_rate_error(tmp_path, responses, truth) == 0
+
+
+@pytest.mark.parametrize(
+    ("sizes", "not_modified", "images"),
+    [
+        pytest.param([41_583, 40_000], [], 1, id="handshake"),
+        pytest.param([41_583, 40_000], [180], 1, id="304 on an open connection"),
+        pytest.param([41_583, 40_000] * 3 + [900], [], 1, id="aborted too"),
+        pytest.param([40_000 + 900 * (n % 6) for n in range(18)], [], 1, id="several kinds of client"),
+        pytest.param([41_583, 40_000], [0], 2, id="bodies only"),
+        pytest.param([90_000, 98_193], [], 2, id="over 8 KiB"),
+        pytest.param([4000, 5583], [], 2, id="over a quarter"),
+        pytest.param([40_000 + 900 * n for n in range(5)], [], 5, id="camera"),
+        pytest.param([40_000 + 1100 * int(n) for n in "001011222333444555"], [], 6, id="camera with viewers"),
+        pytest.param([51_200 + 1024 * (n % 8) for n in range(40)], [], 40, id="padded frames"),
+    ],
+)
+def test_only_a_few_close_sizes_are_merged_as_handshakes(tmp_path, sizes, not_modified, images):
+    responses = [("/a.jpg", 200, size) for size in sizes] + [("/a.jpg", 304, size) for size in not_modified]
+    log = read_log(write(tmp_path, responses))
+    assert len(log.ids) == images
+    assert ("on 1 URL, sizes that may differ only by a TLS handshake" in log.warnings[0]) == (images == 1)
+
+
+def test_query_still_selects_among_files_that_differ_as_a_handshake_would(tmp_path):
+    responses = [(f"/{n}.jpg?side={side}", 200, 40_000 + 2000 * side) for n in range(20) for side in range(2)]
+    assert len(read_log(write(tmp_path, responses)).ids) == 40

@@ -1,0 +1,97 @@
+"""Reads the lines of a plain or gzipped log in bounded memory."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TextIO
+
+from ..common.text_files import choose_error_handler, detect_encoding
+from ..protocol.errors import InvalidValue
+from .log_lines import JQ_HINT, is_json
+
+LINE_BYTES_MAX = 1 << 20
+"""The limit for a line in UTF-8, without its line break."""
+LINE_LIMIT = f"{LINE_BYTES_MAX >> 20} MiB"
+_READ_CHARS = LINE_BYTES_MAX + 1
+_SHORT_LINE_CHARS = LINE_BYTES_MAX // 4  # A character takes at most four bytes.
+_GZIP = b"\x1f\x8b"
+_WORKBOOK = b"PK\x03\x04"
+
+
+class LogText:
+    """A text file, and what the latest reading of it has left out."""
+
+    def __init__(self, path: Path) -> None:
+        self.zero_bytes = 0
+        self.long_lines = 0
+        self._path = path
+
+    def read_lines(self, *, skip_long: bool) -> Iterator[str]:
+        """Yield each line without its leading zero bytes, which logrotate's copytruncate can leave.
+
+        Raises:
+            InvalidValue: If a line exceeds `LINE_BYTES_MAX`. With `skip_long`, a blank line takes its place instead.
+        """
+        self.zero_bytes = 0
+        self.long_lines = 0
+        with self._open() as file:
+            for number in itertools.count(1):
+                line = file.readline(_READ_CHARS)
+                if not line:
+                    return
+                if line[0] == "\0":
+                    line = self._discard_zeros(line, file)
+                if len(line) <= _SHORT_LINE_CHARS or _fits(line):
+                    yield line
+                elif skip_long:
+                    while line and not line.endswith("\n"):
+                        line = file.readline(_READ_CHARS)
+                    self.long_lines += 1
+                    yield "\n"
+                else:
+                    remedy = JQ_HINT if is_json(line) else "Shorten or remove it."
+                    raise InvalidValue(f"{self._path}, line {number}: longer than the limit of {LINE_LIMIT}. {remedy}")
+
+    def _discard_zeros(self, start: str, file: TextIO) -> str:
+        """Return what follows the zeros in the line that begins with `start`, up to `_READ_CHARS` characters."""
+        zeros = "\0" * len(start)
+        while start == zeros:  # This is far faster than stripping gigabytes.
+            self.zero_bytes += len(start)
+            start = file.readline(_READ_CHARS)
+        line = start.lstrip("\0")
+        self.zero_bytes += len(start) - len(line)
+        line = line.removeprefix("\ufeff")
+        if not line.endswith("\n"):
+            line += file.readline(_READ_CHARS - len(line))
+        return line
+
+    def _open(self) -> TextIO:
+        """Open the file. Its compression and encoding are detected from the content, not the name."""
+        path = self._path
+        if path.is_fifo() or path.is_char_device():
+            raise InvalidValue(f"{path}: a log is read more than once, so it cannot be a pipe. Save it to a file.")
+        with path.open("rb") as start:
+            magic = start.read(4)
+        if magic == _WORKBOOK:
+            raise InvalidValue(f"{path}: a workbook or ZIP archive cannot be read. Save the table as CSV.")
+        open_file: Any = gzip.open if magic.startswith(_GZIP) else open
+        with open_file(path, "rb") as start:
+            encoding = _detect_log_encoding(start.read(4))
+        file: TextIO = open_file(path, "rt", encoding=encoding, errors=choose_error_handler(encoding))
+        return file
+
+
+def _fits(line: str) -> bool:
+    return len(line.removesuffix("\n").encode(errors="replace")) <= LINE_BYTES_MAX
+
+
+def _detect_log_encoding(start: bytes) -> str:
+    """Return the encoding of a log with these first four bytes. A run of zeros must not pass for UTF-16."""
+    is_big_endian = start == codecs.BOM_UTF32_BE or (start[::2] == b"\0\0" and start[1] != 0)
+    if start.startswith(b"\0") and not is_big_endian:
+        return "utf-8"
+    return detect_encoding(start)
