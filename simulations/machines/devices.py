@@ -26,7 +26,7 @@ MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
         "siglip2-base": (197, 768),
     }
 )
-_PRESETS = "dinov2-small", "siglip-base", "siglip2-base"
+PRESET_MODELS = "dinov2-small", "siglip-base", "siglip2-base"
 
 
 class Source(NamedTuple):
@@ -62,7 +62,7 @@ class DeviceProfile:
     """Whether the models other than the presets run on a GPU or NPU, which takes one image at a time."""
 
     def lanes(self, model: str) -> int:
-        return 1 if self.has_accelerator and model not in _PRESETS else self.cores
+        return 1 if self.has_accelerator and model not in PRESET_MODELS else self.cores
 
     def describe(self, model: str) -> dict[str, dict[str, Any]]:
         """Return the value and source of each figure that a simulation of `model` uses."""

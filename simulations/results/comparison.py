@@ -99,7 +99,7 @@ def summarize(scenario: Scenario, records: Records) -> dict[str, Any]:
     if not verdict:
         cloud_usd = added_monthly_usd(totals, "monthly_usd_warm")
         verdict = conclude(scores, has_helper=bool(scenario.helper), cloud_usd=cloud_usd)
-    faster_model_ms = measure.find_faster_model_ms(records["cluster_cloud"])
+    faster_model_ms = measure.find_faster_model_ms(records["cluster_cloud"], records["cluster"])
     return {
         **measure.summarize(records[configured_setup(scenario.cloud)]),
         "comparison": totals,

@@ -96,7 +96,7 @@ def test_sweep_repeats_a_web_log_that_an_earlier_release_read_by_url(tmp_path: P
     log, out = tmp_path / "web.log", tmp_path / "out.csv"
     log.write_text('::1 - - [18/Dec/2026:10:00:00 +0000] "GET /a.jpg HTTP/1.1" 200 900\n')
     row = sweep.run_scenario(fitted(log)) | {"requests": 99}
-    del row["image_key"], row["addresses"], row["faster_model_ms"]
+    del row["image_key"], row["addresses"], row["faster_model_ms"], row["cloud_prefetch_hits"]
     sweep.write([row], out)
     assert dict(sweep.run([fitted(log)], out, 1, None))[0]["requests"] == 1
 

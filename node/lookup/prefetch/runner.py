@@ -34,6 +34,8 @@ class PrefetchRunner:
         hour: Callable[[], int],
     ) -> None:
         """Use `hour` to read the current hour of day."""
+        self.cloud_listeners: list[Callable[[bytes, float], None]] = []
+        """Called with each key that was prefetched from the cloud, and the time at which its fetch began."""
         self._planner: PrefetchPlanner[bytes] = PrefetchPlanner(store.memory.capacity_bytes)
         self._store = store
         self._selector = selector
@@ -75,6 +77,9 @@ class PrefetchRunner:
             payload = await fetch_in_background(self._selector, key, store, self._now)
         if payload is None:
             payload = await self._store.cloud.get(key)
+            if payload is not None:
+                for listener in self.cloud_listeners:
+                    listener(key, started)
         return payload.nbytes if payload is not None else 0
 
     def set_capacity(self, memory_bytes: int) -> None:
