@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
@@ -9,8 +10,10 @@ from typing import Any, Literal, NamedTuple
 
 from ...common.command_line import suggest_closest
 from ...protocol.errors import InvalidValue
+from . import lanes
 
 _MB, _GIB = 10**6, 1024**3
+_CORES = 4
 
 # The (tokens, dim) output of each model for a 224 × 224 image. The vision tower of SmolVLM-256M instead splits a 1,024
 # × 768 image into five crops, which take 1,070 GFLOP according to its configuration. That is 31 times ViT-B/16, and its
@@ -56,7 +59,7 @@ class DeviceProfile:
     """The CPU time to send or parse one peer message."""
     sources: Mapping[str, Source]
     """The source of each model's inference time, and of "encode_watts", "answer_ms", "message_ms" and "disk"."""
-    cores: int = 4
+    cores: int = _CORES
     """How many images the CPU encodes at once."""
     has_accelerator: bool = False
     """Whether the models other than the presets run on a GPU or NPU, which takes one image at a time."""
@@ -88,21 +91,19 @@ _CORTEX_NOTE = (
     "81 GFLOP/s: RT-DETR-R50, 136 GFLOP, runs at 0.6 images/s on a Raspberry Pi 5 with ONNX Runtime "
     "float32 (visionanalysis.org, 48 models on that board); ViT-B/16 is 35, ViT-S/16 9.2 and CLIP B/32 8.7 GFLOP"
 )
-_PRESETS_NOTE = (
+_ARM_NOTE = "the lower bound for one CPU core from `make bench-arm`, halved for four cores"
+_SCALED_NOTE = (
     "scaled from this device's ViT times: on one thread of an AMD EPYC, dinov2-small took 101 ms against 96 ms for "
     "ViT-S/16, and siglip-base took 290 ms against 387 ms for ViT-B/16"
 )
 _MOBILECLIP = Source("published", "CLIP image encoders on an iPhone 12 Pro Max (MobileCLIP, arXiv 2311.17049)")
 
 
-def _estimates(
-    *, encode: str, watts: str, disk: str, slowdown: float, presets: str = _PRESETS_NOTE
-) -> dict[str, Source]:
+def _estimates(*, encode: str, watts: str, disk: str, slowdown: float, presets: str = _ARM_NOTE) -> dict[str, Source]:
     """Return the sources of a profile whose figures are all estimates."""
     notes = {
         **dict.fromkeys(MODELS, encode),
-        **dict.fromkeys(("dinov2-small", "siglip-base"), presets),
-        "siglip2-base": "siglip-base times 0.63 with Arm dot products, 0.94 without and 1.1 on x86 (benchmarks.md)",
+        **dict.fromkeys(PRESET_MODELS, presets),
         "smolvlm-256m": "scaled from ViT-B/16 by operation count",
         "encode_watts": watts,
         "answer_ms": f"0.37 ms on a server core, times {slowdown:g}",
@@ -112,6 +113,15 @@ def _estimates(
     return {figure: Source("estimated", note) for figure, note in notes.items()}
 
 
+def _spread_over_cores(*one_core_ms: float) -> dict[str, float]:
+    """Return a lone image's time for each of `PRESET_MODELS`, such that a busy core takes at least `one_core_ms`."""
+    slowdown = lanes.slowdown(_CORES)
+    return {model: math.ceil(ms / slowdown) / 1000 for model, ms in zip(PRESET_MODELS, one_core_ms, strict=True)}
+
+
+# The times for one core are the lower bounds in benchmarks/encoders/arm/baseline.json. Scaling from this board's ViT
+# times gives dinov2-small a longer time, which is the safer estimate.
+_RPI5_PRESETS_S = _spread_over_cores(156.1, 701.5, 466.9) | {"dinov2-small": 0.119}
 _PROFILES = (
     DeviceProfile(
         "rpi4",
@@ -120,9 +130,7 @@ _PROFILES = (
             "vit-s16": 0.26,
             "vit-b16": 0.99,
             "smolvlm-256m": 31.0,
-            "dinov2-small": 0.274,
-            "siglip-base": 0.742,
-            "siglip2-base": 0.696,
+            **_spread_over_cores(565.4, 1561.8, 1465.8),
         },
         encode_watts=3.7,
         memory_bytes=1 * _GIB,
@@ -145,9 +153,7 @@ _PROFILES = (
             "vit-s16": 0.113,
             "vit-b16": 0.43,
             "smolvlm-256m": 13.3,
-            "dinov2-small": 0.119,
-            "siglip-base": 0.322,
-            "siglip2-base": 0.203,
+            **_RPI5_PRESETS_S,
         },
         encode_watts=5.5,
         memory_bytes=2 * _GIB,
@@ -161,7 +167,8 @@ _PROFILES = (
             watts="8.2 W loaded less 2.7 W idle, from reviews",
             disk="a 104 MB/s microSD slot (UHS-I SDR104)",
             slowdown=2.5,
-        ),
+        )
+        | {"dinov2-small": Source("estimated", _SCALED_NOTE)},
     ),
     DeviceProfile(
         "jetson-orin-nano",
@@ -170,9 +177,7 @@ _PROFILES = (
             "vit-s16": 0.006,
             "vit-b16": 0.017,
             "smolvlm-256m": 0.47,
-            "dinov2-small": 0.119,
-            "siglip-base": 0.322,
-            "siglip2-base": 0.203,
+            **_spread_over_cores(239.8, 1093.4, 727.2),
         },
         has_accelerator=True,
         encode_watts=8.0,
@@ -185,7 +190,6 @@ _PROFILES = (
         sources=_estimates(
             encode="on the GPU: NVIDIA's NanoOWL runs OWL-ViT B/32 at 768 × 768 (100 GFLOP) at 95 images/s "
             "on a Jetson AGX Orin, which has four times the GPU; 2 ms added for a batch of one",
-            presets="presets run on the CPU, which is assumed to match a Raspberry Pi 5",
             watts="15 W mode less 7 W idle",
             disk="NVMe on PCIe 3.0 × 4",
             slowdown=3,
@@ -212,6 +216,7 @@ _PROFILES = (
         sources=_estimates(
             encode="half of the 101, 96 and 387 ms that ONNX Runtime float32 took on one "
             "thread of an AMD EPYC, for the four slower cores of an Intel N100",
+            presets=_SCALED_NOTE + "; siglip2-base is assumed to take 1.1 times as long as siglip-base",
             watts="18 W loaded less 6 W idle",
             disk="NVMe on PCIe 3.0 × 4",
             slowdown=1.6,
@@ -224,9 +229,7 @@ _PROFILES = (
             "vit-s16": 0.005,
             "vit-b16": 0.0115,
             "smolvlm-256m": 0.36,
-            "dinov2-small": 0.119,
-            "siglip-base": 0.322,
-            "siglip2-base": 0.203,
+            **_RPI5_PRESETS_S,
         },
         has_accelerator=True,
         encode_watts=3.0,
