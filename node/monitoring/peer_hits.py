@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .key_flags import KeyFlags
+from ..eviction.key_flags import KeyFlags
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -1,6 +1,6 @@
 """The table of flags is bounded, and errs rarely."""
 
-from edgecache.node.monitoring.key_flags import KeyFlags
+from edgecache.node.eviction.key_flags import KeyFlags
 
 
 def keys(start, stop):
