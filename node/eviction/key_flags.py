@@ -7,6 +7,7 @@ from array import array
 from xxhash import xxh3_64_intdigest
 
 WAYS = 8
+SLOT_BYTES = 2
 
 
 class KeyFlags:
@@ -16,8 +17,25 @@ class KeyFlags:
     """
 
     def __init__(self, slots: int) -> None:
+        self.slots = slots
         self._buckets = max(1, slots // WAYS)
         self._table = array("H")  # Allocated at the first key, since a lone node with room never needs it.
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> KeyFlags:
+        """Return the set that `pack` has serialized. Any other length gives an empty set."""
+        if len(packed) % (SLOT_BYTES * WAYS):
+            return cls(0)
+        flags = cls(len(packed) // SLOT_BYTES)
+        flags._table.frombytes(packed)
+        return flags
+
+    def pack(self) -> bytes:
+        return self._table.tobytes()
+
+    @property
+    def nbytes(self) -> int:
+        return SLOT_BYTES * len(self._table)
 
     def add(self, key: bytes, seed: int = 0) -> bool:
         """Add `key`, and return whether it is new. Only the same `seed` finds it again."""

@@ -5,12 +5,30 @@ from __future__ import annotations
 import mmap
 import struct
 from collections.abc import Iterator
-from typing import Literal, TypeAlias
+from typing import Literal, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 Rows: TypeAlias = NDArray[np.uint32]
+
+
+class RowTable(Protocol):
+    """What eviction needs to know about the entries of a real or simulated disk. Row 0 means "none"."""
+
+    rows_max: int
+    end: int
+    """The first row that has never been used."""
+    length: int
+    """The number of entries."""
+    total_bytes: int
+    """The sum of their `data_bytes`."""
+    sequences: memoryview
+    data_bytes: memoryview
+
+    def is_used(self, row: int) -> bool: ...
+
+    def key_at(self, row: int) -> bytes: ...
 
 
 def reserve_bytes(nbytes: int) -> mmap.mmap:

@@ -65,7 +65,8 @@ class EntryTable:
         self._bucket_count = rows_max // 2 | 1
         self._buckets = reserve_column("I", self._bucket_count)
         self._free = 0
-        self._length = 0
+        self.length = 0
+        self.total_bytes = 0
         self._ids: dict[bytes, int] = {}
         self._encoders: dict[int, bytes] = {}
         self._unused_ids = count(1)
@@ -73,7 +74,7 @@ class EntryTable:
         """Entry counts by encoder digest."""
 
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
     # Single entries
 
@@ -112,6 +113,7 @@ class EntryTable:
         """Allocate and return a row for a new key. The caller must `update` it."""
         if row := self._free:
             self._free = self._next[row]
+            self.data_bytes[row] = 0
         else:
             row, self.end = self.end, self.end + 1
         digest = self._digests[row * DIGEST_BYTES : (row + 1) * DIGEST_BYTES] = key[:DIGEST_BYTES]
@@ -122,6 +124,7 @@ class EntryTable:
 
     def update(self, row: int, entry: Entry) -> None:
         self.segments[row], self._slots[row] = entry.location
+        self.total_bytes += entry.data_bytes - self.data_bytes[row]
         self.data_bytes[row], self.sequences[row] = entry.data_bytes, entry.sequence
         self._stamps[row], self._created_s[row] = entry.entry_version
 
@@ -132,7 +135,8 @@ class EntryTable:
             links, at = self._next, links[at]
         links[at] = self._next[row]
         self._encoder_ids[row], self._next[row], self._free = 0, self._free, row
-        self._length -= 1
+        self.length -= 1
+        self.total_bytes -= self.data_bytes[row]
         encoder = self._encoders[encoder_id]
         self.counts[encoder] -= 1
         if not self.counts[encoder]:
@@ -198,6 +202,7 @@ class EntryTable:
         """Add the `records` that a scan found in a segment. They cannot be looked up until `build_chains` is called."""
         window = slice(self.end, self.end + len(records))
         self.end = window.stop
+        self.total_bytes += int(records["data_bytes"].sum(dtype=np.int64))
         encoders = records["encoder"]
         if encoders.tobytes() == encoders[:1].tobytes() * len(records):
             ids = [self._intern(encoder, len(records)) for encoder in encoders[:1].tolist()]
@@ -258,7 +263,8 @@ class EntryTable:
     def check(self) -> None:
         """Assert that every row can be found and is counted."""
         keys = {row: self.key_at(row) for row in self.rows().tolist()}
-        assert len(keys) == self._length
+        assert len(keys) == self.length
+        assert self.total_bytes == sum(self.data_bytes[row] for row in keys)
         assert all(self.find(key) == row for row, key in keys.items())
         assert self.counts == Counter(key[DIGEST_BYTES:] for key in keys.values())
 
@@ -274,5 +280,5 @@ class EntryTable:
             self._ids[encoder] = next(self._unused_ids)
             self._encoders[self._ids[encoder]] = encoder
         self.counts[encoder] += entries
-        self._length += entries
+        self.length += entries
         return self._ids[encoder]

@@ -15,8 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 
 from ..tier import Role
-from .columns import follow_links, reserve_column
-from .entry_table import EntryTable
+from .columns import RowTable, follow_links, reserve_column
 
 LINK_BYTES = 8
 # A search surveys more rows only while it has found no spare copy. If 2% of the rows are one, 99% of searches succeed.
@@ -31,7 +30,7 @@ _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 class SpareCopies:
     """The rows of `entries` that may be spare copies, in two circular doubly linked lists."""
 
-    def __init__(self, entries: EntryTable) -> None:
+    def __init__(self, entries: RowTable) -> None:
         self.checks = 0
         """The number of rows that searches have examined."""
         self._entries = entries

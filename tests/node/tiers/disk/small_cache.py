@@ -19,10 +19,10 @@ def key(number, encoder=0):
 class Cache:
     """The policy alone, full of an archive of which two thirds were popular."""
 
-    def __init__(self):
+    def __init__(self, *, has_reserve=True):
         self.room = ENTRIES
         self.table, self.loops, self.needs, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), {}, 0
-        self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops)
+        self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops, has_reserve=has_reserve)
         self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
 
     def request(self, name):
