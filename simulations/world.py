@@ -16,6 +16,7 @@ from ..node.lookup.results import FoundFeatures
 from ..node.peers.work_sharing.offer_table import DelegationPolicy
 from ..node.tiers.cloud.cloud_tier import CloudTier
 from ..node.tiers.cloud.queue import WriteQueue, puts_bytes_max
+from ..node.tiers.disk.reserve import PLAIN_POLICY
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ..protocol.features import Source
 from ..protocol.keys import DIGEST_BYTES, FeatureKey
@@ -133,7 +134,11 @@ class World:
         self._models: dict[str, FeatureModel] = {}
         self._versions = ["1"] * self.devices
         self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed, scenario.cloud_ms)
-        self._disks = [ModeledDisk(scenario.disk_of(index), each, self._bodies) for index, each in enumerate(profiles)]
+        has_reserve = scenario.policy != PLAIN_POLICY
+        self._disks = [
+            ModeledDisk(scenario.disk_of(index), each, self._bodies, has_reserve=has_reserve)
+            for index, each in enumerate(profiles)
+        ]
         self.cluster = Cluster(
             self.devices,
             ids=ids,
