@@ -20,6 +20,7 @@ from ..node.tiers.disk.reserve import PLAIN_POLICY
 from ..protocol.errors import EdgeCacheError, EncoderUnavailable, InvalidValue
 from ..protocol.features import Source
 from ..protocol.keys import DIGEST_BYTES, FeatureKey
+from .cloud_prefetches import CloudPrefetches
 from .cluster import Cluster
 from .faults import FAULTS
 from .machines import virtual_time
@@ -161,6 +162,7 @@ class World:
         self.record = RunRecord(scenario, requests, np.full(count, -1, np.int8), np.zeros(count))
         self.record.presence = np.zeros(count, np.int8)
         self._presence = PresenceTracker(self.cluster)
+        self._cloud_prefetches = CloudPrefetches(self.cluster)
         self._keys: dict[tuple[int, str], FeatureKey] = {}
         self._violation: InvariantViolation | None = None
         self._started_at = 0.0
@@ -247,6 +249,7 @@ class World:
         if found is not None:
             outcome = _OUTCOMES[found.source]
             self._check_response(found, key, version)
+            self._cloud_prefetches.record_response(node, found)
         if elapsed_s > self._deadline_s:
             self._record_violation(f"device {device} waited {elapsed_s:.2f} s for a response")
         self.record.outcomes[index] = outcome
@@ -350,6 +353,7 @@ class World:
         prefetch = [counts for node in self.cluster.nodes for counts in node.status.counters()["prefetch"].values()]
         self.record.prefetched = sum(counts["issued"] for counts in prefetch)
         self.record.prefetch_hits = sum(counts["used"] for counts in prefetch)
+        self.record.cloud_prefetch_hits = self._cloud_prefetches.hits
 
     def _key(self, image: int, version: str) -> FeatureKey:
         """Return the cache key of image number `image` under an encoder version, memoizing the result."""
