@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from .lookup.reencoder import Reencoder
     from .machine import Machine
     from .ordering.write_order import WriteOrder
+    from .peers.replication.hit_reporter import HitReporter
     from .peers.replication.rebalancer import Rebalancer
     from .peers.replication.repair_requester import RepairRequester
     from .peers.roster import Roster
@@ -54,6 +55,7 @@ class Housekeeper:
         sweeper: Sweeper,
         rebalancer: Rebalancer,
         repairs: RepairRequester,
+        hits: HitReporter,
         fill_gate: FillGate,
         cloud: CloudWrites | None,
         library: Library,
@@ -77,6 +79,7 @@ class Housekeeper:
         self._sweeper = sweeper
         self._rebalancer = rebalancer
         self._repairs = repairs
+        self._hits = hits
         self._fill_gate = fill_gate
         self._cloud = cloud
         self._library = library
@@ -132,6 +135,10 @@ class Housekeeper:
         self._local_encoders.poll()
         self._inbound.close_idle(now)
         self._store.report_accesses()
+        if self._hits.is_request_due:
+            self._start_job(self._hits.request_reports)
+        if self._hits.is_report_due:
+            self._start_job(self._hits.report)
         if self._invalidator.has_promotion_candidates():
             self._start_job(self._invalidator.promote_pending)
         if self._reencoder.has_pending:

@@ -26,6 +26,7 @@ from edgecache.node.tiers.cloud_access import CloudAccess
 from edgecache.node.tiers.disk.disk_store import DiskStore
 from edgecache.node.tiers.disk.saved_index import SavedIndex
 from edgecache.node.tiers.disk.segments import SegmentFiles
+from edgecache.node.tiers.hit_log import HitLog
 from edgecache.node.tiers.tier import Need, Role
 from edgecache.node.validity.versions.fingerprints import FingerprintTable
 from edgecache.node.validity.versions.version_table import VersionTable
@@ -36,6 +37,7 @@ from edgecache.simulations.consistency.bursts import check_burst
 from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.promises.checker import check_promises
 from edgecache.simulations.promises.full_disks import check_full_disks
+from edgecache.simulations.promises.popularity import check_popularity
 from edgecache.simulations.soak import soak
 from edgecache.simulations.world import InvariantViolation
 
@@ -44,6 +46,7 @@ CHECKERS = {
     "promises": check_promises,
     "history": check_history,
     "full disks": check_full_disks,
+    "popularity": check_popularity,
     "soak": soak,
 }
 SEEDS = 12
@@ -85,6 +88,7 @@ BUGS = {
     "lost-replica-is-not-noticed": ("burst", ListChanges, "add_fingerprints", returning()),
     "recovered-disk-stays-silent": ("promises", RepairRequester, "poll", returning(False)),
     "copies-displace-replicas": ("promises", Placement, "role_of", returning(Role.REPLICA)),
+    "hits-are-not-reported": ("popularity", HitLog, "take_served", returning([])),
     # The disk
     "segments-are-never-synced": ("history", SegmentFiles, "sync", returning()),
     "index-ignores-changes": ("burst", SavedIndex, "prepare_change", count_change_only),
