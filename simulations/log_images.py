@@ -40,7 +40,7 @@ _RUN_REQUESTS = 100
 _REPEATS_MIN = 8
 _UNIQUE_SHARE = 0.9
 
-Response = tuple[str, str, int, bool]
+Response = tuple[str, int, int, bool]
 """A URL, its HTTP status, the logged size, and whether that size is known to be the body's alone."""
 
 
@@ -158,11 +158,11 @@ class _Responses:
             path, _, query = url.partition("?")
             if is_body_size:
                 self.overhead_bytes = self.overhead_bytes or 0
-            elif status == "304":
+            elif status == 304:
                 self.overhead_bytes = max(size, self.overhead_bytes or 0)
             self.paths.append(numbers.setdefault(path, len(numbers)))
             self.urls.append(hash(url))
-            self.sizes.append(size if status == "200" else 0)
+            self.sizes.append(size if status == 200 else 0)
             if query:
                 for parameter in query.encode(errors="backslashreplace").split(b"&", PARAMETERS_MAX - 1):
                     self._names.append(crc32(parameter[: parameter.find(b"=") + 1]) & 0xFFFF)

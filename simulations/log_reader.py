@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
-import re
 from collections import Counter
 from collections.abc import Iterator
 
@@ -16,8 +16,7 @@ from .log_urls import UrlFilter
 from .tables import STARTUP_LINES_MAX, Row, TableReader
 
 # OK, Partial Content and Not Modified all mean that someone viewed the image.
-_VIEWED_STATUSES = ("200", "206", "304")
-_STATUS = re.compile(r"\s*([1-5]\d\d)(?:[.,]0+|\s.*)?", re.ASCII)  # Exports also write 200.0 and 200 OK.
+_VIEWED_STATUSES = (200, 206, 304)
 _GET_METHODS = ("GET", "", "-")
 _SIZE_DIGITS_MAX = 18  # Fits in 64 bits.
 _NOT_AN_IMAGE = "not an image URL"
@@ -62,7 +61,7 @@ class LogReader:
     def _is_web_log(self) -> bool:
         with contextlib.suppress(InvalidValue):  # The full reading reports a file's errors in their order.
             for _, cells in itertools.islice(self._table.rows(skip_long=True), STARTUP_LINES_MAX):
-                if _STATUS.fullmatch(cells[self._width]):
+                if _parse_status(cells[self._width]):
                     return True
         return False
 
@@ -106,11 +105,9 @@ class LogReader:
     def _find_responses(self, urls: UrlFilter, skipped: Counter[str], is_request: bytearray) -> Iterator[Response]:
         """Yield each successful GET of an image and mark its line in `is_request`. Other rows count as `skipped`."""
         for line, cells in self._table.rows(skip_long=True):
-            status, method, url, body_size, size, _ = cells[self._width :]
+            status_text, method, url, body_size, size, _ = cells[self._width :]
             url = url.strip()
-            if status not in _VIEWED_STATUSES:
-                match = _STATUS.fullmatch(status)
-                status = match[1] if match else ""
+            status = _parse_status(status_text)
             if not status:
                 skipped["no HTTP status"] += 1
             elif status not in _VIEWED_STATUSES or method.strip().upper() not in _GET_METHODS:
@@ -154,3 +151,13 @@ class LogReader:
                 f"the results leave out {urls.skipped:,} of {urls.admitted + urls.skipped:,} requests, "
                 f"because {urls.describe_skipped()}"
             )
+
+
+@functools.lru_cache(maxsize=64)
+def _parse_status(text: str) -> int | None:
+    """Return the HTTP status in a cell, or None. Exports also write 200.0 and 200 OK."""
+    try:
+        number = float(text.strip().partition(" ")[0].replace(",", "."))
+    except ValueError:
+        return None
+    return int(number) if 100 <= number < 600 and number.is_integer() else None

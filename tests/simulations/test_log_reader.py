@@ -76,7 +76,7 @@ def test_parquet_may_be_a_web_log(tmp_path):
 
 
 @pytest.mark.parametrize("column", ["path", "URL", "uri", "request_uri"])
-@pytest.mark.parametrize("status", ["200", "200.0", " 200 OK"])
+@pytest.mark.parametrize("status", ["200", "200.0", "2E+02", " 200 OK"])
 def test_urls_and_statuses_make_a_web_log_without_a_method(tmp_path, column, status):
     log = read(tmp_path, f"time,ip,{column},Status Code\n1,a,/b.jpg,\n2,a,/,{status}\n3,a,/a.jpg,{status}\n")
     assert len(log) == 1
