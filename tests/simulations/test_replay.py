@@ -8,7 +8,7 @@ import pytest
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
 from edgecache.simulations.replay import fit_to_log, load_requests
-from edgecache.simulations.results import conclusion, sweep
+from edgecache.simulations.results import conclusion, report, sweep
 from edgecache.simulations.scenario import Scenario, load_scenario
 
 NO_SIZES = "the log has no entry sizes, so those of vit-b16 apply; pass --model NAME or SIZE"
@@ -99,6 +99,23 @@ def test_sweep_repeats_a_web_log_that_an_earlier_release_read_by_url(tmp_path: P
     del row["image_key"], row["addresses"], row["faster_model_ms"], row["cloud_prefetch_hits"]
     sweep.write([row], out)
     assert dict(sweep.run([fitted(log)], out, 1, None))[0]["requests"] == 1
+
+
+@pytest.mark.parametrize(("model", "requests"), [("siglip-base", 1), ("vit-b16", 99)])
+def test_sweep_repeats_a_preset_that_an_earlier_release_ran_too_fast(tmp_path: Path, model: str, requests: int) -> None:
+    scenario = fitted(write_log(tmp_path, 1, 0), model=model)
+    row = sweep.run_scenario(scenario) | {"requests": 99}
+    del row["image_urls"], row["cloud_prefetch_hits"]
+    sweep.write([row], tmp_path / "out.csv")
+    assert dict(sweep.run([scenario], tmp_path / "out.csv", 1, None))[0]["requests"] == requests
+
+
+def test_sweep_calls_the_cloud_idle_only_where_its_table_shows_no_gain(tmp_path: Path) -> None:
+    idle = sweep.run_scenario(fitted(write_log(tmp_path, 1, 0)))
+    idle |= {"faster_model_ms": 20, "mean_warm_ms_cluster": 20.0, "mean_warm_ms_cluster_cloud": 20.0}
+    gaining = idle | {"mean_warm_ms_cluster_cloud": 19.9}
+    assert "serves nothing" not in report.conclude_sweep([gaining])
+    assert "In 1 of the 2 configurations, the cloud serves nothing" in report.conclude_sweep([idle, gaining])
 
 
 def test_published_log_needs_no_extension_or_sizes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
