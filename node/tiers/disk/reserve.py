@@ -35,7 +35,9 @@ _BEAT_LRU = 32
 _LOST_TO_LRU = -32
 _REUSED_MISS = 4
 _LOOP_MISS = -1
-_EVICTION = -1 / 16
+# A reserve that stops growing is gone after this many disks of evictions. At a fixed rate instead, a single night's job
+# would take all that a small catalog can earn.
+FADING_DISKS = 8
 
 RESERVED = 128
 """The bit of `Reserve.marks` for a row in the reserve. The lower bits count its reuses."""
@@ -49,6 +51,8 @@ class Reserve:
         self.marks = reserve_column("B", entries.rows_max + 1)
         self.share = 0.0
         """The reserve's part of the room that indexed files and labels leave."""
+        self.earned_share = 0.0
+        """The share after its latest growth."""
         self.is_enabled = is_enabled
         self._entries = entries
         self._capacity_bytes = max(1, capacity_bytes)
@@ -58,11 +62,15 @@ class Reserve:
 
     @property
     def nbytes(self) -> int:
-        """The memory in use, which is at most 5 bytes per row."""
+        """The memory in use, which is 5 bytes per row, or up to 7 after the disk has shrunk."""
         return self._entries.end + self.reused_ghosts.nbytes + self._unread_ghosts.nbytes
 
-    def restore(self, share: float, reused_ghosts: KeyFlags) -> None:
+    def restore(self, share: float, earned_share: float, reused_ghosts: KeyFlags) -> None:
         self.share = min(max(0.0, share), SHARE_MAX)
+        self.earned_share = min(max(self.share, earned_share), SHARE_MAX)
+        self._reset_ghosts(reused_ghosts)
+
+    def _reset_ghosts(self, reused_ghosts: KeyFlags) -> None:
         self.reused_ghosts = reused_ghosts
         self._unread_ghosts = KeyFlags(reused_ghosts.slots)
 
@@ -98,11 +106,11 @@ class Reserve:
             return
         entries = self._entries.length
         if not entries / 2 <= self.reused_ghosts.slots <= 4 * entries:  # The sizes of the entries have changed.
-            self.restore(self.share, KeyFlags(entries))
+            self._reset_ghosts(KeyFlags(entries))
         ghosts = self.reused_ghosts if was_reused else self._unread_ghosts
         ghosts.add(key)
         if self.share:
-            self._adjust(_EVICTION, weight_bytes)
+            self._adjust(-self.earned_share / FADING_DISKS, weight_bytes)
 
     def try_spend_reuse(self, row: int) -> bool:
         """Return whether the reserve's oldest `row` gets another turn. Its first reuse has paid for its entry."""
@@ -130,6 +138,8 @@ class Reserve:
 
     def _adjust(self, step: float, weight_bytes: int) -> None:
         self.share = min(max(0.0, self.share + step * weight_bytes / self._capacity_bytes), SHARE_MAX)
+        if step > 0:
+            self.earned_share = self.share
 
 
 def _estimate_lru_end(tick: int, oldest_use: int, taken: float) -> float:
