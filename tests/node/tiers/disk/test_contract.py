@@ -20,9 +20,13 @@ from edgecache.simulations.machines.devices import DEVICES
 from edgecache.simulations.machines.disk import ModeledDisk
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.modeled import BodyPool
+from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from benchmarks.storage import tier_workloads
 from tests.power_cuts import SyncRecorder
 from tests.spies import isolate
+
+from .helpers import open_store
 
 MIB = 1024**2
 OLD, NEW = EncoderIdentity.declared("model", "1"), EncoderIdentity.declared("model", "2")
@@ -287,3 +291,33 @@ async def test_full_tier_keeps_its_bound_and_reports_each_eviction(tier):
         assert tier.used_bytes <= tier.capacity_bytes
     assert set(dropped) == keys - set(tier)
     assert tier.evictions == len(dropped) > 0
+
+
+async def measure_hit_ratio(tier, images, first_counted, data):
+    hits = []
+    for at, image in enumerate(images.tolist()):
+        key = sha256(b"%d" % image).digest() + OLD.digest
+        is_hit = key in tier
+        if is_hit:
+            tier.touch(key)
+        else:
+            tier.put(key, data)
+            await tier.flush()
+        if at >= first_counted and image < tier_workloads.ONE_OFF:
+            hits.append(is_hit)
+    return np.mean(hits)
+
+
+@pytest.mark.parametrize(
+    ("workload", "ratio_min"),
+    [(tier_workloads.playlist, 0.6), (tier_workloads.large_catalog, 0.5), (tier_workloads.kiosk, 0.85)],
+)
+@in_virtual_time
+async def test_real_and_simulated_disks_hit_alike(workload, ratio_min):
+    _, data = entry(0, tokens=10)
+    real = await open_store(MemoryDirectory(), MIB)
+    requests = workload(90, np.random.default_rng(0))
+    real_ratio = await measure_hit_ratio(real, *requests, data)
+    simulated = ModeledDisk(len(real) * len(data), DEVICES["rpi4"], BodyPool())
+    assert await measure_hit_ratio(simulated, *requests, data) == pytest.approx(real_ratio, abs=0.02)
+    assert real_ratio > ratio_min
