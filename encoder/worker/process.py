@@ -300,4 +300,8 @@ async def _log_lines(stderr: asyncio.StreamReader) -> None:
             continue
         if not line:
             return
-        _log.info("worker: %s", _escape_unprintable(line.decode(errors="replace").rstrip()))
+        text = _escape_unprintable(line.decode(errors="replace").rstrip())
+        if text.startswith("WARNING: "):
+            _log.warning("worker: %s", text.removeprefix("WARNING: "))
+        else:
+            _log.info("worker: %s", text.removeprefix("INFO: "))

@@ -96,7 +96,7 @@ def main() -> int:
     _raise_oom_score()
     canceler, trimmer = _CancelHandler(), IdleTrimmer()
     frames_in, output = sys.stdin.buffer, _Output(_claim_stdout())
-    logging.basicConfig(format="%(message)s")  # The node adds the time when it forwards these lines.
+    logging.basicConfig(format="%(levelname)s: %(message)s")  # The node adds the time when it forwards these lines.
     logging.getLogger("edgecache").setLevel(logging.INFO)
     try:
         threads = int(sys.argv[2]) if len(sys.argv) > 2 else 1
