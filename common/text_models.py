@@ -22,7 +22,7 @@ class SeveralTextModels(InvalidValue):
 
 def may_read_text(name: str) -> bool:
     """Return False if the encoder `name` is known to read only images. Any other has to be tried."""
-    if name.startswith("hf:"):
+    if name.startswith(("hf:", "int8:")):
         return name.endswith("?output=projected")
     return name.partition("?")[0] not in (DINOV2_SMALL, "edgecache/tiny") and not name.startswith(("vit:", "onnx:"))
 

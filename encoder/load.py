@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Protocol, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from ..common.extras import install_command
 from ..protocol.errors import ImageError, InvalidValue
 from ..protocol.keys import EncoderIdentity
 from .devices import AUTO, CPU, resolve_device
 from .runtimes import require_extra
 from .spec import Kind, Spec
+from .unsupported import UnsupportedSetting
 
 if TYPE_CHECKING:
     from .models.image_encoder import ImageEncoder
@@ -57,6 +59,10 @@ def load(text: str, threads: int = 1, device: str = CPU, on_progress: ProgressCa
     spec.check_device(device)
     if spec.kind is Kind.PRESET:
         return _load_preset(spec, threads, on_progress)
+    if spec.kind is Kind.INT8:
+        return _load_without_torch(spec, threads)
+    if spec.kind is Kind.HUGGINGFACE and device in (AUTO, CPU) and not all(map(find_spec, ("torch", "transformers"))):
+        return _load_without_torch(spec, threads)
     if spec.kind is Kind.ONNX:  # ONNX Runtime selects the device itself.
         exported = cast("ImageEncoder", load_reference(text, threads))
         if device not in (AUTO, CPU, exported.device):
@@ -86,6 +92,8 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
             return tiny.load()
         case Kind.PRESET:
             return _load_preset(spec, threads)
+        case Kind.INT8:
+            return _load_without_torch(spec, threads)
         case Kind.HUGGINGFACE:
             with require_extra("hf"):
                 from .hub import model as hub
@@ -94,7 +102,10 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
                 return huggingface.load_projected(spec.source)
             model = hub.resolve_model(spec.source)
             if model.is_known_vit and not spec.is_pooled:
-                return huggingface.load(spec.source)
+                try:
+                    return huggingface.load(spec.source)
+                except UnsupportedSetting as error:
+                    _log.info("using transformers' own code: %s", error)
             return backbone.load(model, is_pooled=spec.is_pooled)
         case Kind.VIT:
             with require_extra("encoder"):
@@ -119,11 +130,30 @@ def _load_preset(spec: Spec, threads: int, on_progress: ProgressCallback | None 
     return preset_encoder.load(PRESETS[spec.source], threads, on_progress, is_pooled=spec.is_pooled)
 
 
+def _load_without_torch(spec: Spec, threads: int) -> Encoder:
+    """Load an `int8:` or `hf:` model on the native runtime, with nothing to fall back on."""
+    with require_extra("images"):
+        from .hub.model import resolve_model
+        from .models.native_model import NativeModel
+    try:
+        model = resolve_model(spec.source)
+        native = NativeModel(model, spec.output)
+        if spec.kind is Kind.INT8:
+            encoder = native.open_quantized(threads)
+        else:
+            encoder = native.open_lossless(threads, allow_float=True)
+    except UnsupportedSetting as error:
+        raise InvalidValue(
+            f"{error}. The native runtime does not implement this. Run the model as hf:{spec.source}{spec.output} "
+            f"with the {error.extra} extra: {install_command(error.extra)}"
+        ) from error
+    model.check_unchanged()
+    return encoder
+
+
 def _load_native(spec: Spec, threads: int) -> Encoder | None:
     """Return a Hugging Face model on the native runtime, or None if `spec` needs another runtime."""
     if spec.kind is not Kind.HUGGINGFACE:
-        return None
-    if not all(map(find_spec, ("torch", "transformers"))):  # Let the fallback report this before any download.
         return None
     with require_extra("hf"):
         from .hub import model as hub

@@ -13,11 +13,9 @@ from typing import NamedTuple
 from ..protocol.keys import EncoderIdentity
 from ..protocol.pooling import DINOV2_SMALL, SIGLIP2_BASE, SIGLIP_BASE
 from .description import Description, compute_fingerprint
-from .images.preprocessing import Preprocessing
+from .images.preprocessing import BILINEAR, Preprocessing
 from .native import recipes
 from .spec import POOLED_SUFFIX
-
-_BILINEAR = 2
 
 ProgressCallback = Callable[[int, int], None]
 """Receives the number of bytes downloaded so far and the total."""
@@ -106,7 +104,7 @@ PRESETS = {
                 "model.safetensors", 1_500_800_904, "612923381c76ec5a9bed335d1c48827e3f2e506ac31b044b63b2031fadee6a0b"
             ),
         ),
-        Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5), resample=_BILINEAR),
+        Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5), resample=BILINEAR),
         recipes.SIGLIP2_BASE,
         shape=(1 + 196, 768),
         sentencepiece=PresetFile(

@@ -16,8 +16,8 @@ from .images.preprocessing import Preprocessing
 
 TINY = "edgecache/tiny"
 SPEC_SYNTAX = (
-    f"{', '.join(PRESET_NAMES)}, {TINY}, hf:ID-or-directory, vit:FILE, onnx:FILE, PROFILE.toml or "
-    "module:python.path:factory"
+    f"{', '.join(PRESET_NAMES)}, {TINY}, hf:ID-or-directory, int8:ID-or-directory, vit:FILE, onnx:FILE, "
+    "PROFILE.toml or module:python.path:factory"
 )
 POOLED_SUFFIX = "?output=pooled"
 """Suffix of a preset or model ID that selects the model's pooled output instead of its tokens."""
@@ -38,6 +38,7 @@ class Kind(StrEnum):
     TINY = TINY
     PRESET = "preset"
     HUGGINGFACE = "hf"
+    INT8 = "int8"
     VIT = "vit"
     ONNX = "onnx"
     MODULE = "module"
@@ -83,12 +84,12 @@ class Spec:
             return cls(Kind.PROFILE, text)
         kind, _, source = text.partition(":")
         if source and text.isprintable():
-            if kind == Kind.HUGGINGFACE and "?" in source:
+            if kind in (Kind.HUGGINGFACE, Kind.INT8) and "?" in source:
                 name = source.rpartition("?")[0]
                 if not name or (suffix := source.removeprefix(name)) not in (PROJECTED_SUFFIX, POOLED_SUFFIX):
                     raise InvalidValue(f"encoder {text!a}: the suffix must be {PROJECTED_SUFFIX} or {POOLED_SUFFIX}")
                 return cls(Kind(kind), name, is_projected=suffix == PROJECTED_SUFFIX, is_pooled=suffix == POOLED_SUFFIX)
-            if kind in (Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
+            if kind in (Kind.HUGGINGFACE, Kind.INT8, Kind.VIT, Kind.ONNX):
                 return cls(Kind(kind), source)
             if kind == Kind.MODULE and all(source.partition(":")):
                 return cls(Kind.MODULE, source)

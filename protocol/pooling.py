@@ -22,7 +22,7 @@ Pooling = Literal["mean", "model"]
 
 DINOV2_SMALL, SIGLIP_BASE, SIGLIP2_BASE = PRESET_NAMES = "dinov2-small", "siglip-base", "siglip2-base"
 TEXT_PRESET_NAMES = SIGLIP_BASE, SIGLIP2_BASE
-_DINOV2_PREFIX = "hf:facebook/dinov2-"  # DINOv2's pooled output is its class token.
+_DINOV2_PREFIXES = "hf:facebook/dinov2-", "int8:facebook/dinov2-"  # DINOv2's pooled output is its class token.
 
 
 def resolve_pooling(encoder: EncoderIdentity, tokens: int, requested: str | None = None) -> Pooling:
@@ -39,11 +39,11 @@ def resolve_pooling(encoder: EncoderIdentity, tokens: int, requested: str | None
         return "model"
     if requested is None or tokens == 1:  # A single token is its own mean.
         return "mean"
-    if encoder.name.startswith(_DINOV2_PREFIX) and not encoder.is_declared and "+pyramid" not in encoder.version:
+    if encoder.name.startswith(_DINOV2_PREFIXES) and not encoder.is_declared and "+pyramid" not in encoder.version:
         return "model"
     raise InvalidValue(
         f"pooling 'model': the features of {encoder.name} do not include a pooled output. "
-        "Use mean pooling, or run the model as hf:ID?output=pooled."
+        "Use mean pooling, or run the model as hf:ID?output=pooled or int8:ID?output=pooled."
     )
 
 

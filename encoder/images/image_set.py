@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable
+import random
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -71,6 +72,16 @@ def read_files(path: Path, count_max: int, part: str = "test") -> tuple[list[byt
     Raises `InvalidValue` if `path` is neither a directory nor a readable npz archive.
     """
     return _read_npz(path, part, count_max) if path.suffix == ".npz" else _read_directory(path, count_max)
+
+
+def iterate_files(path: Path, count_max: int) -> Iterator[bytes]:
+    """Like `read_files`, but read a directory one file at a time, and shuffle it for a caller that stops early."""
+    if not path.is_dir():
+        files, _ = read_files(path, count_max)
+        return iter(random.Random(0).sample(files, len(files)))
+    paths = list_images(path)
+    random.Random(0).shuffle(paths)
+    return map(Path.read_bytes, paths[:count_max])
 
 
 def list_images(folder: Path) -> list[Path]:

@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 
 from ...protocol.errors import InvalidValue
+from ..unsupported import UnsupportedSetting
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -35,7 +36,7 @@ _SQUARE_PROCESSORS = ("DeiT", "ViT", "Beit")
 _CROP_PCT_PROCESSOR, _UNCROPPED_SIDE_MIN = "ConvNext", 384
 _SIDE_MAX = 8192  # Larger than any real model. Prevents a configuration from exhausting memory.
 _RESAMPLES = range(6)  # Pillow's resampling filters.
-BICUBIC = 3  # Pillow and Hugging Face preprocessor configurations use the same value.
+BILINEAR, BICUBIC = 2, 3  # Pillow and Hugging Face preprocessor configurations use the same values.
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,22 +74,35 @@ DECODING_REVISION = 1
 
 def parse_preprocessing(config: dict[str, Any]) -> Preprocessing:
     """Parse a Hugging Face image processor configuration. Raises `InvalidValue` if it is incomplete or unsupported."""
+    try:
+        return _parse_settings(config)
+    except InvalidValue:
+        raise
+    except (ValueError, LookupError, TypeError) as error:
+        raise InvalidValue(f"its image processor cannot be read: {error}") from error
+
+
+def _parse_settings(config: dict[str, Any]) -> Preprocessing:
     missing = [name for name in ("size", "resample", *_NORMALIZATION_KEYS) if name not in config]
     if not config.get("do_normalize", True):
         missing = [name for name in missing if name not in _NORMALIZATION_KEYS]
     if missing:
         raise InvalidValue(f"its image processor does not specify {', '.join(missing)}")
     if unsupported := [name for name in _UNSUPPORTED_OPTIONS if config.get(name)]:
-        raise InvalidValue(f"its image processor has {', '.join(unsupported)}, which edgecache does not support")
+        raise UnsupportedSetting(f"its image processor has {', '.join(unsupported)}, which edgecache does not support")
     height, width, shorter_side = _parse_geometry(config)
     if config.get("do_pad") and (pad := _parse_size(config.get("pad_size"), "height")) not in (
         {},
         _make_size(height, width),
     ):
-        raise InvalidValue(f"its image processor pads to {pad}, which edgecache does not support")
+        raise UnsupportedSetting(
+            f"its image processor pads to {pad} (do_pad, pad_size), which edgecache does not support"
+        )
     if config["resample"] not in _RESAMPLES:
         raise InvalidValue(f"its image processor has resample {config['resample']!a}, expected an integer from 0 to 5")
     is_normed = config.get("do_normalize", True)
+    if is_normed and 0 in _parse_per_channel(config, "image_std"):
+        raise InvalidValue(f"its image processor has image_std {config['image_std']!a}, which divides by zero")
     return Preprocessing(
         height,
         width,
@@ -121,7 +135,7 @@ def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, 
     crop = _parse_size(config.get("crop_size"), "height") if config.get("do_center_crop") else None
     kind = str(config.get("image_processor_type") or config.get("feature_extractor_type"))
     if kind.startswith(_UNSUPPORTED_PROCESSORS):
-        raise InvalidValue(f"it has a {kind}, whose cropping rules edgecache does not support")
+        raise UnsupportedSetting(f"it has a {kind}, whose cropping rules edgecache does not support")
     uses_crop_pct = kind.startswith(_CROP_PCT_PROCESSOR)
     is_square = kind.startswith(_SQUARE_PROCESSORS) if crop is not None else not uses_crop_pct
     size = _parse_size(config.get("size"), "height" if is_square else "shortest_edge")
@@ -138,8 +152,9 @@ def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, 
         return crop["height"], crop["width"], size["shortest_edge"]
     if crop is not None and set(size) == {"height", "width"} and all(crop[side] <= size[side] for side in size):
         return crop["height"], crop["width"], (size["height"], size["width"])
-    raise InvalidValue(
-        f"its image processor specifies size {size} and crop {crop}: expected a height and width, "
+    error_type = UnsupportedSetting if crop else InvalidValue  # Without a crop, no runtime gets images of one size.
+    raise error_type(
+        f"its image processor specifies size {size} and crop_size {crop}: expected a height and width, "
         "or a shortest edge, and optionally a crop that fits inside it"
     )
 
@@ -153,7 +168,7 @@ def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
         return _make_size(value, value) if scalar_key == "height" else {scalar_key: value}
     if isinstance(value, list | tuple) and len(value) == 2:
         return _make_size(*value)
-    return dict(value or {})
+    return {name: side for name, side in dict(value or {}).items() if side is not None}
 
 
 def _make_size(height: int, width: int) -> dict[str, int]:

@@ -17,11 +17,14 @@ from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..hub.model import Model, is_timm_config
 from ..images.preprocessing import Preprocessing
-from ..native.checkpoint import read_config
+from ..native.checkpoint import find_own_files, index_files, read_config
+from ..native.heads import choose_classifier_pooling
 from ..runtimes import Array, require_extra
 from ..spec import POOLED_SUFFIX
 from .torch_encoder import ModuleEncoder, check_finite_weights
 from .variants import check_aspect_ratio, choose_backbone_decoding, hash_variant, list_backbone_files
+
+_JOINT_MODULES = ("text_model.", "text_projection.", "visual_projection.", "logit_scale", "logit_bias")
 
 _Transform = Callable[[Image.Image], Array]
 """Maps an RGB image to pixels (3, height, width)."""
@@ -47,7 +50,11 @@ def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
 
     Raises `InvalidValue` unless the model maps every image deterministically to features of one shape.
     """
-    tower_type = _TimmTower if is_timm_config(read_config(model.directory)) else _TransformersTower
+    config = read_config(model.directory)
+    named = config.get("transformers_weights")
+    if named and named not in ("model.safetensors.index.json", *(path.name for path in list_backbone_files(model))):
+        raise InvalidValue(f"its config.json has transformers_weights {named!a}, expected a safetensors file beside it")
+    tower_type = _TimmTower if is_timm_config(config) else _TransformersTower
     try:
         tower = tower_type(model.directory, is_pooled).eval()
         check_finite_weights(tower)
@@ -96,12 +103,17 @@ class _TransformersTower(nn.Module):
         model, loading = transformers.AutoModel.from_pretrained(
             directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
         )
-        # transformers would silently initialize these weights at random. Classifiers are saved without a pooler.
-        random = sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]]))
-        if used := [name for name in random if is_pooled or not name.startswith("pooler.")]:
-            raise InvalidValue(f"its weights lack {len(used)} tensors, such as {used[0]}")
         self.model: Any = getattr(model, "vision_model", model)
-        self._output = "pooler_output" if is_pooled else "last_hidden_state"
+        self._pooling = None
+        if is_pooled:
+            self._pooling = choose_classifier_pooling(read_config(directory), index_files(find_own_files(directory)))
+        has_pooler = is_pooled and self._pooling is None
+        self._output = "pooler_output" if has_pooler else "last_hidden_state"
+        # transformers would silently initialize these weights at random. Classifiers have no pooler or text tower.
+        random = sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]]))
+        unused = _JOINT_MODULES if has_pooler else (*_JOINT_MODULES, "pooler.", "vision_model.head.")
+        if used := [name for name in random if not name.startswith(unused)]:
+            raise InvalidValue(f"its weights lack {len(used)} tensors, such as {used[0]}")
 
     def transform(self, image: Image.Image) -> Array:
         return np.asarray(self._processor(images=image, return_tensors="pt")["pixel_values"][0].numpy(), np.float32)
@@ -109,6 +121,10 @@ class _TransformersTower(nn.Module):
     def forward(self, pixels: Tensor) -> Tensor:
         if (output := self.model(pixel_values=pixels).get(self._output)) is None:
             raise InvalidValue(f"the model has no {self._output}")
+        if self._pooling == "class token":
+            output = output[:, 0]
+        elif self._pooling == "mean":
+            output = output.mean(dim=1)
         return _to_tokens(output.flatten(1) if self._output == "pooler_output" else output)
 
 

@@ -12,7 +12,7 @@ from ...common.heap import release_free_memory
 from ...protocol.errors import EncoderUnavailable, ImageError, UnsupportedImage
 from ..description import Description
 from ..hub.model_files import get_cache_directory
-from ..native.checkpoint import detect_family, find_weight_files, index_checkpoint, parse_shape, read_config
+from ..native.checkpoint import find_weight_files, index_checkpoint, read_config
 from ..native.float_layers import Weights
 from ..native.heads import load_head
 from ..native.text_tower import TextTower, count_positions
@@ -48,7 +48,7 @@ class EmbeddingEncoder(ImageEncoder):
         super().__init__(description, base.preprocessing, partial(base.tower, kept_tokens=kept_tokens))
         self.runtime = base.runtime
         config, weights = read_config(directory), Weights(base.tower.kernel, index_checkpoint(directory))
-        self._head = load_head(weights, detect_family(config), parse_shape(config), is_projected=is_projected)
+        self.head = load_head(weights, config, is_projected=is_projected)
         self._texts = None
         if is_projected:
             weights_id = base.identity.fingerprint.hex()
@@ -59,7 +59,7 @@ class EmbeddingEncoder(ImageEncoder):
 
     def run_tower(self, pixels: Array) -> Array:
         tokens = super().run_tower(pixels)
-        return self._head(tokens) if self.shape[0] == 1 else np.concatenate([self._head(tokens), tokens])
+        return self.head(tokens) if self.shape[0] == 1 else np.concatenate([self.head(tokens), tokens])
 
     def encode_text(self, file: bytes) -> Array:
         return self._texts.encode(file) if self._texts else super().encode_text(file)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from ..description import Description
@@ -13,15 +14,29 @@ from .image_encoder import ImageEncoder
 
 
 class NativeEncoder(ImageEncoder):
-    """Runs the checkpoint in `directory` with `recipe`. Raises `InvalidValue` if the checkpoint is unsupported."""
+    """Runs the checkpoint in `directory` with `recipe`. `check_source` and the errors are as for `load_tower`."""
 
     is_model_reentrant = True
 
     def __init__(
-        self, description: Description, preprocessing: Preprocessing, directory: Path, recipe: Recipe, threads: int
+        self,
+        description: Description,
+        preprocessing: Preprocessing,
+        directory: Path,
+        recipe: Recipe,
+        threads: int,
+        check_source: Callable[[], None] = lambda: None,
     ) -> None:
         size, weights_id = (preprocessing.height, preprocessing.width), description.identity.fingerprint.hex()
-        # torch is faster for a model that needs float32.
-        tower = load_tower(directory, size, recipe, get_cache_directory(), weights_id, threads, allow_float=False)
+        tower = load_tower(
+            directory,
+            size,
+            recipe,
+            get_cache_directory(),
+            weights_id,
+            threads,
+            allow_float=False,
+            check_source=check_source,
+        )
         super().__init__(description, preprocessing, tower)
         self.tower, self.runtime = tower, tower.runtime

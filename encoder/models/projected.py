@@ -18,10 +18,10 @@ from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..images.preprocessing import Preprocessing
 from ..native.checkpoint import read_config
+from ..native.heads import check_has_text_tower
 from .tokenizer import OptionalTokenizer
 from .torch_encoder import ModuleEncoder, check_finite_weights
 
-FAMILIES = ("clip", "siglip")
 _LISTED_NAMES_MAX = 5  # Tensor names listed in one error message.
 
 
@@ -34,11 +34,8 @@ class Projector(torch.nn.Module):
         transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
         transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
         try:
-            if (family := read_config(directory).get("model_type")) not in FAMILIES:
-                expected = " or ".join(FAMILIES)
-                raise InvalidValue(
-                    f"a model of type {str(family)!a} has no text tower: expected {expected}, or no ?output="
-                )
+            family = str(read_config(directory).get("model_type"))
+            check_has_text_tower(family)
             self.model: Any
             self.model, loading = transformers.AutoModel.from_pretrained(
                 directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
@@ -56,7 +53,7 @@ class Projector(torch.nn.Module):
         self.model.eval()
         text = self.model.config.text_config
         self.side = int(self.model.config.vision_config.image_size)
-        self._tokenizer = OptionalTokenizer(directory, str(family), int(text.max_position_embeddings))
+        self._tokenizer = OptionalTokenizer(directory, family, int(text.max_position_embeddings))
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""

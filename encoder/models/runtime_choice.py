@@ -25,12 +25,10 @@ from ..hub.model_files import get_cache_directory
 from ..images.preprocessing import Preprocessing
 from ..native import kernels, recipes
 from ..native.load import NeedsFloat
-from ..spec import PROJECTED_SUFFIX
 from .agreement import LOSSLESS_COSINE
-from .embedding_encoder import EmbeddingEncoder, PooledEncoder
 from .image_encoder import ImageEncoder
-from .native_encoder import NativeEncoder
-from .variants import choose_backbone_decoding, hash_variant
+from .native_model import NativeModel
+from .variants import hash_variant
 
 # The native runtime needs a fraction of torch's memory, so torch must win by more than measurement noise.
 SPEEDUP_MIN = 0.9
@@ -48,9 +46,8 @@ class Trial(msgspec.Struct, frozen=True):
     speedup: float
     preprocessing: dict[str, Any]
     """Untyped, because decoding as `Preprocessing` would turn 1 into 1.0 and change the fingerprint."""
-    shape: tuple[int, int]
-    variant_shape: tuple[int, int] = (0, 0)
-    """The shape of the `?output=` variant's features, if the trial was for one."""
+    unsupported: str = ""
+    """The reason, if a setting kept the native runtime from running the model at all."""
 
 
 def load_native(model: Model, threads: int, output: str = "") -> ImageEncoder | None:
@@ -76,6 +73,8 @@ def _load_verified(model: Model, threads: int, output: str) -> ImageEncoder:
     inputs = (digests, output, _describe_software())
     path = get_cache_directory() / f"{sha256(repr(inputs).encode()).hexdigest()[:32]}.trial"
     trial = _read_trial(path) or _save_trial(path, _run_trial(model.directory, output))
+    if trial.unsupported:
+        raise InvalidValue(trial.unsupported)
     if trial.worst_cosine is None:
         raise NeedsFloat
     if trial.worst_cosine < LOSSLESS_COSINE:
@@ -86,21 +85,11 @@ def _load_verified(model: Model, threads: int, output: str) -> ImageEncoder:
 
 
 def open_native(model: Model, trial: Trial, output: str, threads: int) -> ImageEncoder:
-    """Load `model` under the identity that it has in torch. Its variants share one file of packed weights."""
+    """Load `model` with the preprocessing that transformers found in `trial`."""
     fields: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in trial.preprocessing.items()
     }
-    preprocessing = Preprocessing(**fields)
-    description = model.describe(hash_variant(model), preprocessing, trial.shape)
-    base = NativeEncoder(description, preprocessing, model.directory, recipes.LOSSLESS, threads)
-    if not output:
-        return base
-    if output == PROJECTED_SUFFIX:
-        description = model.describe(hash_variant(model, output), preprocessing, trial.variant_shape, output)
-        return EmbeddingEncoder(description, base, model.directory, is_projected=True)
-    decoding = choose_backbone_decoding(preprocessing.height, preprocessing.width)
-    description = model.describe(hash_variant(model, output), decoding, trial.variant_shape, output)
-    return PooledEncoder(description, base, model.directory)
+    return NativeModel(model, output, Preprocessing(**fields)).open_lossless(threads, allow_float=False)
 
 
 def _describe_software() -> list[str]:

@@ -23,6 +23,7 @@ from ..hub.model import resolve_model
 from ..native import recipes
 from ..native.load import NeedsFloat
 from ..spec import PROJECTED_SUFFIX
+from ..unsupported import UnsupportedSetting
 from . import backbone, huggingface
 from .agreement import LOSSLESS_COSINE, compute_worst_cosine, make_test_images
 from .native_encoder import NativeEncoder
@@ -34,9 +35,12 @@ _TEXTS = ("a photo of a cat", "Two dogs, 3 bicycles and a café on a rainy stree
 def run_trial(directory: Path, output: str = "") -> Trial:
     """Compare the model's tokens, and then the variant with the suffix `output` if there is one."""
     torch.set_num_threads(1)
-    trial = _compare_tokens(directory)
-    if output and trial.worst_cosine is not None and trial.worst_cosine >= LOSSLESS_COSINE:
-        return _compare_variant(directory, output, trial)
+    try:
+        trial = _compare_tokens(directory)
+        if output and trial.worst_cosine is not None and trial.worst_cosine >= LOSSLESS_COSINE:
+            return _compare_variant(directory, output, trial)
+    except UnsupportedSetting as error:  # Unlike a failure, this result is saved.
+        return Trial(None, 0.0, {}, unsupported=str(error))
     return trial
 
 
@@ -47,7 +51,7 @@ def _compare_tokens(directory: Path) -> Trial:
     try:
         native = NativeEncoder(description, preprocessing, directory, recipes.LOSSLESS, threads=1)
     except NeedsFloat:
-        return Trial(None, 0.0, asdict(preprocessing), reference.shape)
+        return Trial(None, 0.0, asdict(preprocessing))
     cosines, torch_s, native_s = [], [], []
     for image in make_test_images():
         began = time.process_time()
@@ -57,15 +61,14 @@ def _compare_tokens(directory: Path) -> Trial:
         native_s.append(time.process_time() - between)
         torch_s.append(between - began)
         cosines.append(compute_worst_cosine(actual, expected))
-    return Trial(min(cosines), min(torch_s) / max(min(native_s), 1e-6), asdict(preprocessing), reference.shape)
+    return Trial(min(cosines), min(torch_s) / max(min(native_s), 1e-6), asdict(preprocessing))
 
 
 def _compare_variant(directory: Path, output: str, trial: Trial) -> Trial:
-    """Return `trial` with the variant's shape and accuracy. Its reference may crop differently, so the images vary."""
+    """Return `trial` with the variant's accuracy. Its reference may crop differently, so the images vary."""
     model = resolve_model(str(directory))
     is_projected = output == PROJECTED_SUFFIX
     reference = huggingface.load_projected(str(directory)) if is_projected else backbone.load(model, is_pooled=True)
-    trial = msgspec.structs.replace(trial, variant_shape=reference.shape)
     native = open_native(model, trial, output, threads=1)
     if native.identity != reference.identity:
         raise InvalidValue(f"its image processor does not match the one for {output}")

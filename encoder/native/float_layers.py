@@ -9,7 +9,7 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from .layers import Floats, Kernel, Linear, Precision, Transform
 from .packing import pack_layer
-from .tensor_file import StoredTensor
+from .tensor_file import StoredTensor, check_finite
 from .tower import allocate
 
 
@@ -50,13 +50,10 @@ class Weights:
         return self.tensors[name]
 
     def read(self, name: str) -> Floats:
-        return self.find(name).read()
+        return check_finite(name, self.find(name).read())
 
     def load_dense(self, name: str) -> Dense:
-        return Dense(self.kernel, self.read(f"{name}.weight"), self._read_bias(name))
-
-    def _read_bias(self, name: str) -> Floats | None:
-        return self.read(f"{name}.bias") if f"{name}.bias" in self.tensors else None
+        return Dense(self.kernel, self.read(f"{name}.weight"), self.read(f"{name}.bias"))
 
 
 class LayerNorm:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal
 
 import numpy as np
 
+from ...protocol.errors import InvalidValue
+from .checkpoint import check_settings, detect_family, parse_shape
 from .float_layers import Dense, LayerNorm, Weights, apply_transform, multiply
 from .layers import LOG2_E, Floats, Transform
 from .reference import exp2, sum_rows
@@ -16,20 +19,68 @@ Head = Callable[[Floats], Floats]
 """Maps an image's tokens (tokens, dim) to its embedding (1, dim)."""
 
 
-def load_head(weights: Weights, family: str, shape: VitShape, *, is_projected: bool = False) -> Head:
-    """Return the head that computes `pooler_output`, or with `is_projected` the embedding shared with texts."""
-    if family.startswith("dinov2"):
+def load_head(weights: Weights, config: Mapping[str, Any], *, is_projected: bool = False) -> Head:
+    """Return the head that computes the pooled output, or with `is_projected` the embedding shared with texts."""
+    family = detect_family(config)
+    shape = parse_shape(config)
+    if is_projected:
+        check_has_text_tower(family)
+        weights.find("text_model.embeddings.token_embedding.weight")  # A classifier has the same model type.
+    pooling = choose_classifier_pooling(config, weights.tensors)
+    if pooling == "mean":
+        return lambda tokens: sum_rows(tokens.T).T / np.float32(len(tokens))
+    if pooling == "class token" or family.startswith("dinov2"):
         return lambda tokens: tokens[:1].copy()
     if family.startswith("siglip"):
+        if not (config.get("vision_config") or config).get("vision_use_head", True):
+            raise InvalidValue("the model has no pooled output, because vision_use_head is false: remove ?output=")
         return AttentionPooling(weights, shape)
     if family.startswith("clip"):
         norm = LayerNorm(weights, "post_layernorm", shape.norm_eps)
         if not is_projected:
             return lambda tokens: norm(tokens[:1])
-        projection = weights.load_dense("visual_projection")
+        projection = Dense(weights.kernel, weights.read("visual_projection.weight"))
         return lambda tokens: projection(norm(tokens[:1]))
+    check_settings(config, {"pooler_act": "tanh"})
     pooler = weights.load_dense("pooler.dense")
-    return lambda tokens: np.tanh(pooler(tokens[:1]))
+    return lambda tokens: _tanh(pooler(tokens[:1]))
+
+
+def measure_embedding_width(weights: Weights, config: Mapping[str, Any], *, is_projected: bool) -> int:
+    """Run the head on one token and return the width of the result. Raises `InvalidValue` if the head is unusable."""
+    token = np.linspace(-1, 1, parse_shape(config).dim, dtype=np.float32)
+    try:
+        embedding = load_head(weights, config, is_projected=is_projected)(token[None])
+    except InvalidValue:
+        raise
+    except ValueError as error:
+        raise InvalidValue(f"the weights of its pooling head do not match its config.json: {error}") from error
+    return embedding.size
+
+
+def check_has_text_tower(family: str) -> None:
+    if family not in ("clip", "siglip"):
+        raise InvalidValue(f"a model of type {family!a} has no text tower: expected clip or siglip, or no ?output=")
+
+
+def choose_classifier_pooling(config: Mapping[str, Any], names: Iterable[str]) -> Literal["class token", "mean"] | None:
+    """Return what a classifier with the tensors `names` reads, or None if the model has a pooled output of its own.
+
+    A SigLIP classifier still has the attention head, but fine-tuning has not trained it.
+    """
+    modules = {name.partition(".")[0] for name in names}
+    if config.get("model_type") in ("vit", "deit") and "pooler" not in modules:
+        return "class token"
+    if config.get("model_type") == "siglip" and "text_model" not in modules:
+        is_classifier = "classifier" in modules or config.get("architectures") == ["SiglipForImageClassification"]
+        return "mean" if is_classifier else None
+    return None
+
+
+def _tanh(values: Floats) -> Floats:
+    """Unlike `np.tanh`, this gives the same bits on every CPU."""
+    power = exp2(values * np.float32(2 * LOG2_E))
+    return (power - np.float32(1)) / (power + np.float32(1))
 
 
 class AttentionPooling:

@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from ...common.heap import release_free_memory
-from .checkpoint import TextCheckpoint, parse_activation
-from .float_layers import LayerNorm, Weights
+from ..unsupported import UnsupportedSetting
+from .checkpoint import TextCheckpoint, check_settings, parse_activation
+from .float_layers import Dense, LayerNorm, Weights
 from .folding import read_block_layers
 from .layers import Bytes, Floats
 from .load import Emit, NeedsFloat, open_sections, pack_and_probe
@@ -44,15 +45,16 @@ class TextTower:
 
     def __init__(self, weights: Weights, config: Mapping[str, Any], cache_directory: Path, weights_id: str) -> None:
         family = config["model_type"]
-        self._config = (
-            TEXT_DEFAULTS[family] | (config.get("text_config") or {}) | (config.get("text_config_dict") or {})
-        )
+        self._config = _read_text_config(config)
         self._kernel, self._is_clip = weights.kernel, family == "clip"
         self._words = weights.find("text_model.embeddings.token_embedding.weight")
         self._positions = weights.read("text_model.embeddings.position_embedding.weight")
         self._checkpoint = TextCheckpoint(weights.tensors, _read_shape(weights, self._config))
         self._norm = LayerNorm(weights, "text_model.final_layer_norm", self._config["layer_norm_eps"])
-        self._head = weights.load_dense("text_projection" if self._is_clip else "text_model.head")
+        if self._is_clip:
+            self._head = Dense(self._kernel, weights.read("text_projection.weight"))
+        else:
+            self._head = weights.load_dense("text_model.head")
         try:
             self.plan, self._file, self._sections = self._open(TEXT, cache_directory, weights_id)
         except NeedsFloat:
@@ -101,14 +103,28 @@ class TextTower:
         return int(np.argmax(token_ids if end_id == _LEGACY_EOS_ID else np.equal(token_ids, end_id)))
 
 
+def _read_text_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    is_clip = config["model_type"] == "clip"
+    defaults = TEXT_DEFAULTS[config["model_type"]] | {"num_hidden_layers": 12}
+    text: dict[str, Any] = defaults | (config.get("text_config") or {})
+    if is_clip and config.get("text_config_dict") is not None:  # In transformers, even its defaults take precedence.
+        text |= defaults | config["text_config_dict"]
+    check_settings(text, {"is_causal": is_clip, "per_layer_config": {}})
+    if is_clip and not isinstance(text["eos_token_id"], int):
+        raise UnsupportedSetting(f"its config.json has eos_token_id {text['eos_token_id']!a:.80}, expected one integer")
+    return text
+
+
 def _read_shape(weights: Weights, config: Mapping[str, Any]) -> VitShape:
     """Describe the tower as a vision transformer, for which a text is an image one pixel high."""
     mlp_dim, dim = weights.find("text_model.encoder.layers.0.mlp.fc1.weight").shape
+    depth = sum(name.startswith("text_model.") and "layer_norm1.weight" in name for name in weights.tensors)
+    check_settings(config, {"num_hidden_layers": depth})
     return VitShape(
         patch_side=1,
         dim=dim,
         mlp_dim=mlp_dim,
-        depth=sum(name.startswith("text_model.") and "layer_norm1.weight" in name for name in weights.tensors),
+        depth=depth,
         heads=config["num_attention_heads"],
         activation=parse_activation(config["hidden_act"]),
         norm_eps=config["layer_norm_eps"],

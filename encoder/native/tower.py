@@ -16,8 +16,11 @@ from .plan import Plan
 class NativeTower:
     """Maps pixels (batch, 3, height, width) to transformers' `last_hidden_state` (batch, tokens, dim)."""
 
-    def __init__(self, plan: Plan, sections: Sequence[Bytes], kernel: Kernel) -> None:
+    def __init__(
+        self, plan: Plan, sections: Sequence[Bytes], kernel: Kernel, probe_cosine: float | None = None
+    ) -> None:
         self.plan, self.sections = plan, sections
+        self.probe_cosine = probe_cosine
         self.shape = (plan.tokens, plan.shape.dim)
         self.kernel = kernel
         self._layers = plan.list_layers()
@@ -25,8 +28,12 @@ class NativeTower:
     @property
     def runtime(self) -> str:
         """A description such as "native int8+int16 (avx2)"."""
+        return self.describe_runtime()
+
+    def describe_runtime(self, *details: str) -> str:
         precisions = sorted({precision for block in self.plan.blocks for precision in block})
-        return f"native {'+'.join(precision.name.lower() for precision in precisions)} ({self.kernel.name})"
+        names = "+".join(precision.name.lower() for precision in precisions)
+        return f"native {names} ({', '.join([self.kernel.name, *details])})"
 
     def __call__(self, pixels: Floats, kept_tokens: int | None = None) -> Floats:
         """Return all tokens, or only the first `kept_tokens`, which saves most of the last block."""

@@ -84,7 +84,7 @@ def _prepare_copy(encoder: str, directory: Path) -> Callable[[], None]:
     spec = Spec.parse(encoder)
     if spec.kind is Kind.PRESET:
         copy = partial(copy_preset, PRESETS[spec.source], directory)
-    elif spec.kind is Kind.HUGGINGFACE and not Path(spec.source).is_dir():
+    elif spec.kind in (Kind.HUGGINGFACE, Kind.INT8) and not Path(spec.source).is_dir():
         copy = partial(copy_model, spec.source, directory)
     else:
         raise InvalidValue(f"--to needs a preset or a model on the hub, but {encoder} is already on this device")
@@ -115,7 +115,7 @@ def _run_fit(options: argparse.Namespace) -> None:
 
 def _run_preset_bench(options: argparse.Namespace) -> None:
     if options.plot or options.batch > 1:
-        raise InvalidValue("--plot and --batch do not apply to presets, which have one configuration")
+        raise InvalidValue("--plot and --batch do not apply to presets and int8: models, which have one configuration")
     with require_extra("images"):
         from .preset_bench import bench_preset
 
@@ -128,7 +128,7 @@ def _run_preset_bench(options: argparse.Namespace) -> None:
 
 
 def _run_bench(options: argparse.Namespace) -> None:
-    if Spec.parse(options.encoder).kind is Kind.PRESET:
+    if Spec.parse(options.encoder).kind in (Kind.PRESET, Kind.INT8):
         _run_preset_bench(options)
         return
     from .bench_command import bench

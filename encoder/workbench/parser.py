@@ -44,7 +44,7 @@ def _add_command(commands: Commands, name: str, extra: str, summary: str, exampl
 def _add_download(commands: Commands) -> None:
     summary = "download and prepare a model, so that a node can start offline"
     download = _add_command(commands, "download", "images", summary, "dinov2-small")
-    download.add_argument("encoder", metavar="SPEC", help=f"{', '.join(PRESET_NAMES)} or hf:ID")
+    download.add_argument("encoder", metavar="SPEC", help=f"{', '.join(PRESET_NAMES)}, int8:ID or hf:ID")
     download.add_argument(
         "--to", type=Path, metavar="DIR", help="also write the model to DIR as plain files, for an offline device"
     )
@@ -80,14 +80,14 @@ def _add_fit(commands: Commands) -> None:
 
 
 def _add_bench(commands: Commands) -> None:
-    summary = "measure the speed and fidelity of every runtime and optimization"
-    bench = _add_command(commands, "bench", "tune", summary, f"{_MODEL_EXAMPLE} --minutes 10")
+    summary = "measure the speed and fidelity of an int8: model, or of every optimization"
+    bench = _add_command(commands, "bench", "tune", summary, "--encoder int8:my-model --images photos/")
     _add_model_options(bench)
     _add_fidelity_options(bench)
     add = bench.add_argument_group("measurement").add_argument
     add("--batch", type=_int_at_least(1), default=1, metavar="N", help="batch size (default: 1)")
     add("--no-memory", action="store_true", help="skip measuring worker memory and startup time")
-    add("--minutes", type=_parse_positive_float, metavar="M", help="time limit (default: none)")
+    add("--minutes", type=_parse_positive_float, metavar="M", help="time limit (default: none, but 2 for int8: models)")
     _add_output_options(bench)
 
 

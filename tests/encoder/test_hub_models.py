@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ transformers: Any = pytest.importorskip("transformers")
 
 from edgecache.encoder.hub import retries as hub_retries  # noqa: E402
 from edgecache.encoder.hub.download_progress import report_downloads  # noqa: E402
+from edgecache.encoder.load import load  # noqa: E402
 from edgecache.encoder.models import huggingface  # noqa: E402
 from edgecache.encoder.workbench import cli  # noqa: E402
 from edgecache.protocol.errors import EncoderUnavailable, InvalidValue  # noqa: E402
@@ -241,3 +243,21 @@ def test_adapter_is_refused_in_a_directory_on_the_hub_and_in_the_cache(name, hub
     assert not online.starts
     (directory / name).rename(directory / "adapter_notes.txt")
     huggingface.load(str(directory))
+
+
+def test_int8_model_is_downloaded_at_a_commit_for_an_offline_device(online, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    spec = f"int8:org/vit@{OLD}"
+    assert cli.main(["download", spec, "--to", str(tmp_path / "copy")]) == 0
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "copy"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert str(load(spec).identity) == spec
+
+
+def test_other_architecture_names_its_extra_before_the_weights_are_downloaded(online, hub, monkeypatch) -> None:
+    (hub / "org/vit" / NEW / "config.json").write_text('{"model_type": "resnet"}')
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    with pytest.raises(InvalidValue, match=r"type 'resnet'.* hf extra: .*transformers"):
+        load("hf:org/vit")
+    assert not online.starts

@@ -40,7 +40,7 @@ def test_invalid_factory_is_a_permanent_error(source: str, message: str) -> None
     ("spec", "missing", "extra"),
     [
         ("edgecache/tiny", "torch", "encoder"),
-        ("hf:some/model", "transformers", "hf"),
+        ("int8:some/model", "huggingface_hub", "images"),
         ("onnx:some.onnx", "onnxruntime", "onnx"),
     ],
 )

@@ -10,6 +10,7 @@ import transformers
 from edgecache.encoder.load import load, load_reference
 from edgecache.protocol.errors import ImageTooLarge, InvalidValue
 from PIL import Image
+from safetensors.numpy import load_file, save_file
 
 PHOTO = Path(__file__).parents[3] / "docs/photos/chelsea.png"
 SQUARE = {"height": 32, "width": 32}
@@ -90,8 +91,13 @@ def test_random_masking_is_refused(tmp_path):
 
 
 def test_untrained_pooler_is_refused(tmp_path):
-    with pytest.raises(InvalidValue, match="lack 2 tensors, such as pooler"):
-        load_reference(save(tmp_path, "ViT", head="ForImageClassification", **VIT) + "?output=pooled")
+    spec = save(tmp_path, "ViT", **VIT) + "?output=pooled"
+    weights = load_file(tmp_path / "model.safetensors")
+    del weights["pooler.dense.bias"]
+    save_file(weights, tmp_path / "model.safetensors", {"format": "pt"})
+    for each in (spec, spec.replace("hf:", "int8:")):
+        with pytest.raises(InvalidValue, match=r"lack .*pooler\.dense\.bias"):
+            load_reference(each)
 
 
 def test_variable_input_size_is_refused(tmp_path):

@@ -14,7 +14,7 @@ from edgecache.encoder.models import runtime_choice
 from edgecache.encoder.models.agreement import compute_worst_cosine
 from edgecache.encoder.models.runtime_trial import run_trial
 from edgecache.encoder.native import kernels
-from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
+from edgecache.protocol.errors import EncoderUnavailable
 from edgecache.protocol.texts import wrap_text
 
 from tests import forks
@@ -68,7 +68,7 @@ def test_native_runtime_keeps_identity_and_features(kind, tmp_path, trials):
 
 @pytest.mark.parametrize(
     ("kind", "output"),
-    [(kind, "pooled") for kind in ("clip", "siglip", "dinov2", "deit")]
+    [(kind, "pooled") for kind in ("clip", "siglip", "dinov2", "deit", "vit")]
     + [("clip", "projected"), ("siglip", "projected")],
 )
 def test_variants_keep_their_identity_and_share_packed_weights(kind, output, tmp_path, trials):
@@ -85,9 +85,13 @@ def test_variants_keep_their_identity_and_share_packed_weights(kind, output, tmp
     assert len(list(get_cache_directory().glob("*.vit"))) == 1 + (output == "projected")  # The text tower has its own.
 
 
-def test_model_without_a_pooler_is_refused(spec, trials):
-    with pytest.raises(InvalidValue, match=r"lack .* pooler"):
-        load(f"{spec}?output=pooled")
+@pytest.mark.parametrize(("setting", "output"), [("hidden_act", ""), ("pooler_act", "?output=pooled")])
+def test_unimplemented_setting_falls_back_to_transformers_after_one_trial(setting, output, tmp_path, trials, caplog):
+    update_config(saved("deit", tmp_path), "config.json", **{setting: "relu"})
+    for _ in range(2):
+        assert load(f"hf:{tmp_path}{output}").runtime == "transformers float32"
+    assert trials.count == 1
+    assert setting in caplog.text
 
 
 def test_text_is_refused_after_the_weights_are_replaced(tmp_path, trials):

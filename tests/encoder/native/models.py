@@ -53,6 +53,13 @@ def save_model(directory: Path, dim: int = 36, query_gain: float = 1) -> Path:
     return directory
 
 
+def save_with_processor(directory: Path, query_gain: float = 1) -> Path:
+    """Like `save_model`, but complete enough for an `hf:` or `int8:` spec."""
+    save_model(directory, query_gain=query_gain)
+    (directory / "preprocessor_config.json").write_text('{"size": 24}')
+    return directory
+
+
 def digest_model(directory: Path, kernel) -> str:
     """Pack and run a model with `kernel`, and hash both the packed bytes and the features."""
     checkpoint, digest = Checkpoint(directory), shake_128()

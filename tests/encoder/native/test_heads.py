@@ -7,7 +7,7 @@ import pytest
 import torch
 import transformers
 from edgecache.encoder.native import kernels, recipes, text_tower
-from edgecache.encoder.native.checkpoint import index_checkpoint, parse_shape, read_config
+from edgecache.encoder.native.checkpoint import index_checkpoint, read_config
 from edgecache.encoder.native.float_layers import Weights
 from edgecache.encoder.native.heads import load_head
 from edgecache.encoder.native.layers import Precision
@@ -44,7 +44,7 @@ def test_embeddings_match_transformers_and_are_the_same_on_every_kernel(family, 
     results, config = set(), read_config(tmp_path)
     for name in kernels.NAMES:
         weights = Weights(kernels.open_kernel(2, name), index_checkpoint(tmp_path))
-        head = load_head(weights, family, parse_shape(config), is_projected=True)
+        head = load_head(weights, config, is_projected=True)
         tower = TextTower(weights, config, tmp_path / name, "id")
         assert tower.plan.blocks[0].qkv is Precision.INT16
         actual = np.concatenate([head(tokens), tower(IDS)])
