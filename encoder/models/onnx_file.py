@@ -2,12 +2,15 @@
 
 Files written by `edgecache-encoder export` embed their identity and preprocessing. Other files need a
 `preprocessor_config.json` in the same or the parent directory, which matches the layout of exports on the Hub. A sealed
-float32 export has the original model's fingerprint. Any other file's fingerprint covers its name and bytes.
+float32 export has the original model's fingerprint. Any other file's fingerprint covers its name and bytes,
+and those of its weight files.
 """
 
 from __future__ import annotations
 
+import logging
 import re
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -18,16 +21,23 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
 from ..description import Description, compute_fingerprint
-from ..images.preprocessing import Preprocessing, parse_preprocessing
+from ..images.preprocessing import BILINEAR, Preprocessing, parse_preprocessing
+from ..images.processor_config import (
+    PREPROCESSOR_CONFIG,
+    PROCESSOR_CONFIG,
+    find_class_name,
+    parse_with_defaults,
+    read_settings,
+)
 from ..runtimes import Array
 from ..runtimes.onnx_graph import OnnxGraph
 from .image_encoder import ImageEncoder
 from .onnx_seal import SEAL_KEY, read_seal
 
 METADATA_KEY = "edgecache"
-_CONFIG = "preprocessor_config.json"
-_PROCESSOR_CONFIG = "processor_config.json"  # Newer releases of transformers nest the settings in this file.
 _FEATURE_OUTPUTS = ("features", "last_hidden_state", "image_embeds")
+
+_log = logging.getLogger(__name__)
 
 
 class FileMetadata(msgspec.Struct, frozen=True):
@@ -47,8 +57,8 @@ def load(source: str, threads: int) -> ImageEncoder:
     except OSError as error:
         raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
     metadata = _parse_metadata(graph.metadata)
-    preprocessing = metadata.preprocessing if metadata else _read_adjacent_config(path)
     output = _find_feature_output(graph)
+    preprocessing = metadata.preprocessing if metadata else _read_adjacent_config(path, graph)
 
     def tower(pixels: Array) -> Array:
         result = graph.run(pixels)[output]
@@ -57,6 +67,7 @@ def load(source: str, threads: int) -> ImageEncoder:
         return (result if result.ndim == 3 else result[:, None]).astype(np.float32, copy=False)
 
     shape = _probe_shape(tower, graph, preprocessing)
+    _log_output(path, graph, output, shape)
     fingerprint = original or compute_fingerprint([(path.name, digest)], preprocessing, shape)
     name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
@@ -75,20 +86,54 @@ def _parse_metadata(properties: dict[str, str]) -> FileMetadata | None:
         raise InvalidValue(f"its metadata {METADATA_KEY!r} cannot be read: {error}") from error
 
 
-def _read_adjacent_config(path: Path) -> Preprocessing:
+def _read_adjacent_config(path: Path, graph: OnnxGraph) -> Preprocessing:
     """Read the image processor's settings next to `path` or one directory up. Raises `InvalidValue` on failure."""
-    for name, directory in product((_CONFIG, _PROCESSOR_CONFIG), (path.parent, path.parent.parent)):
-        if (file := directory / name).is_file():
+    for name, directory in product((PREPROCESSOR_CONFIG, PROCESSOR_CONFIG), (path.parent, path.parent.parent)):
+        if (settings := read_settings(directory / name)) is not None:
             try:
-                config = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
-                if isinstance(settings := config if name == _CONFIG else config.get("image_processor"), dict):
-                    return parse_preprocessing(settings)
-            except (OSError, msgspec.MsgspecError, TypeError, ValueError, LookupError) as error:
-                raise InvalidValue(f"{file}: {error}") from error
+                return _parse_settings(settings, directory, graph)
+            except InvalidValue as error:
+                raise InvalidValue(f"{directory / name}: {error}") from error
     raise InvalidValue(
         f"{path.name} does not specify its preprocessing: export it with edgecache-encoder, "
-        f"or put the model's {_CONFIG} beside it"
+        f"or put the model's {PREPROCESSOR_CONFIG} beside it"
     )
+
+
+def _parse_settings(settings: dict[str, Any], directory: Path, graph: OnnxGraph) -> Preprocessing:
+    """Complete `settings` from their class. If that is unknown or does not suit the graph, take them as written."""
+    class_name = ""
+    with suppress(InvalidValue):
+        class_name = find_class_name(settings, directory)
+        preprocessing = parse_with_defaults(settings, class_name)
+        if "resample" not in settings or _accepts(graph, preprocessing):
+            return preprocessing
+    if not class_name and "resample" not in settings:  # As in the files of the original ViT models.
+        _log.warning(
+            "the image processor in %s names neither its class nor a resample filter, so images are resized "
+            'bilinearly. Add "resample": 2 to confirm that, or 3 for bicubic.',
+            directory,
+        )
+        return parse_preprocessing(settings | {"resample": BILINEAR})
+    return parse_preprocessing(settings)
+
+
+def _accepts(graph: OnnxGraph, preprocessing: Preprocessing) -> bool:
+    expected = (1, 3, preprocessing.height, preprocessing.width)
+    _, shape = graph.inputs[0]
+    return len(shape) == 4 and all(not isinstance(a, int) or a == b for a, b in zip(shape, expected, strict=True))
+
+
+def _log_output(path: Path, graph: OnnxGraph, output: int, shape: tuple[int, int]) -> None:
+    name = graph.outputs[output]
+    _log.info("%s: caching the output %a as features of shape %d × %d", path.name, name, *shape)
+    if len(graph.outputs) > 1:
+        _log.warning(
+            "%s has several outputs (%s), and only %a is cached. To cache another, export it as 'features'.",
+            path.name,
+            ", ".join(graph.outputs),
+            name,
+        )
 
 
 def _find_feature_output(graph: OnnxGraph) -> int:
@@ -105,8 +150,7 @@ def _probe_shape(tower: Any, graph: OnnxGraph, preprocessing: Preprocessing) -> 
     """Run a blank image and return the (tokens, dim) of the output. Raises `InvalidValue` if the model is unusable."""
     expected = (1, 3, preprocessing.height, preprocessing.width)
     name, shape = graph.inputs[0]
-    fits = len(shape) == 4 and all(not isinstance(a, int) or a == b for a, b in zip(shape, expected, strict=True))
-    if not fits:
+    if not _accepts(graph, preprocessing):
         raise InvalidValue(f"its input {name} has shape {shape}, expected {list(expected)}")
     try:
         result = tower(np.zeros(expected, np.float32))

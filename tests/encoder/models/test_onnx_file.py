@@ -162,3 +162,37 @@ def test_non_encoder_files_are_rejected(tmp_path: Path) -> None:
         (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(weight), [torch.zeros(1, 3, 16, 16)], ["features"]))
         with pytest.raises(InvalidValue, match=r"shape \(1, 1, 3\), not all of them finite"):
             onnx_file.load(str(tmp_path / "m.onnx"), 1)
+
+
+@pytest.mark.parametrize(
+    ("config", "resample", "shorter_side"),
+    [
+        ({"image_processor_type": "CLIPImageProcessor", "size": 20, "crop_size": 16}, 3, 20),
+        (CONFIG | {"image_processor_type": "CLIPImageProcessor"}, 2, None),  # Its default crop would not fit.
+        ({"size": 16, "image_mean": 0.5, "image_std": 0.5}, 2, None),  # Like the file of ViT-base.
+    ],
+)
+def test_config_may_omit_the_defaults_of_its_class(config, resample, shorter_side, tmp_path: Path, caplog) -> None:
+    (tmp_path / "m.onnx").write_bytes(export_onnx(Pooled(), [torch.zeros(1, 3, 16, 16)], ["features"]))
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(config))
+    preprocessing = onnx_file.load(str(tmp_path / "m.onnx"), 1).preprocessing
+    assert (preprocessing.resample, preprocessing.shorter_side) == (resample, shorter_side)
+    assert ("bilinearly" in caplog.text) == ("image_processor_type" not in config)
+
+
+class Classifier(nn.Module):
+    def forward(self, pixels: Tensor) -> tuple[Tensor, Tensor]:
+        return pixels.mean(dim=(2, 3)), pixels.mean(dim=1)
+
+
+async def test_node_logs_the_cached_output_and_warns_of_the_others(tmp_path: Path, caplog) -> None:
+    caplog.set_level("INFO", "edgecache")
+    (tmp_path / "m.onnx").write_bytes(export_onnx(Classifier(), [torch.zeros(1, 3, 16, 16)], ["logits", "embedding"]))
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
+    worker = EncoderWorker(f"onnx:{tmp_path}/m.onnx", threads=1)
+    try:
+        await worker.encode(make_png())
+    finally:
+        await worker.close()
+    assert "caching the output 'logits' as features of shape 1 × 3" in caplog.text
+    assert [each.levelname for each in caplog.records if "outputs (logits, embedding)" in each.message] == ["WARNING"]
