@@ -53,7 +53,7 @@ def make_jpegs(directory, count):
         yield file.getvalue()
 
 
-def load_baselines(preset):
+def load_baselines(preset, *, with_openvino=True):
     """Return transformers' image processor, and the model's forward pass on each of the other runtimes."""
     import onnxruntime
     import torch
@@ -101,8 +101,10 @@ def load_baselines(preset):
         TRANSFORMERS: torch.inference_mode()(lambda pixels: tower(torch.from_numpy(pixels)).numpy()),
         "ONNX Runtime float32": on_onnxruntime(exported),
         ONNX: on_onnxruntime(quantized),
-        "OpenVINO float32": on_openvino(False),
     }
+    if not with_openvino:
+        return preprocess, towers
+    towers["OpenVINO float32"] = on_openvino(False)
     if "bf16" in describe_arithmetic():  # Other CPUs would only emulate it.
         towers["OpenVINO bfloat16"] = on_openvino(True)
     return preprocess, towers
