@@ -50,8 +50,9 @@ async def status_line(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 
 
 async def test_a_connection_beyond_the_limit_gets_503_and_harms_no_other(
-    dial: Dial, caplog: pytest.LogCaptureFixture
+    dial: Dial, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(http_server, "IDLE_MIN_S", 3600)  # A slow machine must not make the clients idle.
     first, second = await dial(), await dial()
     assert await status_line(*first) == await status_line(*second) == b"HTTP/1.1 200 OK"
     third, _ = await dial()
@@ -68,6 +69,48 @@ async def test_a_connection_beyond_the_limit_gets_503_and_harms_no_other(
     assert await status_line(*await dial()) == b"HTTP/1.1 200 OK"
     gc.collect()
     assert "never retrieved" not in caplog.text  # asyncio would log this for the connection's task.
+
+
+async def test_new_connection_replaces_the_one_that_has_been_idle_longest(
+    dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_server, "IDLE_MIN_S", 0.001)
+    first, second = await dial(), await dial()
+    assert await status_line(*second) == b"HTTP/1.1 200 OK"
+    for _ in range(3):
+        await asyncio.sleep(0.01)
+        assert await status_line(*first) == b"HTTP/1.1 200 OK"
+        newest = await dial()
+        assert await status_line(*newest) == b"HTTP/1.1 200 OK"
+        assert (await second[0].read()).strip() == b""
+        second = newest
+
+
+async def test_connection_with_a_request_is_never_replaced(dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "IDLE_MIN_S", 0.001)
+    uploads = [await dial(), await dial()]
+    for reader, writer in uploads:
+        writer.write(UPLOAD.replace(b"POST /", b"POST /v1/features"))
+        assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 100 ")
+    await asyncio.sleep(0.01)
+    third, _ = await dial()
+    assert (await third.read()).startswith(b"HTTP/1.1 503 ")
+    for reader, writer in uploads:
+        writer.write(b"body")
+        assert (await reader.readline()).startswith(b"HTTP/1.1 ")
+
+
+async def test_replaced_connections_that_have_not_closed_are_bounded(
+    dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_server, "IDLE_MIN_S", 0.001)
+    with monkeypatch.context() as slow_close:
+        slow_close.setattr(web.RequestHandler, "force_close", lambda handler: None)
+        for _ in range(3):
+            assert await status_line(*await dial()) == b"HTTP/1.1 200 OK"
+            await asyncio.sleep(0.01)
+        fourth, _ = await dial()
+        assert (await fourth.read()).startswith(b"HTTP/1.1 503 ")
 
 
 @pytest.mark.parametrize("received", [b"", b"GET / HTTP/1.1\r\nHost: loc"])
