@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from ...protocol import payload as payloads
-from ...protocol.errors import EncoderOverloaded, EncoderUnavailable
+from ...protocol.errors import EncoderBusy, EncoderOverloaded, EncoderUnavailable
 from ...protocol.features import Source
 from ..peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveMiss
 from ..peers.work_sharing.offer_table import BULK_ROUNDS_MAX, Load
 from ..tiers.tiered_store import DISK_TIMEOUT_S
 from .conversion_fallback import ConversionFallback
-from .delegation import LocalWorker
+from .delegation import LocalWorker, NoWorker
 from .race import EncodeRace, RaceState
 from .results import FoundFeatures, LookupScope, Request, Requester
 from .tickets import Abandoned, Ticket
@@ -246,6 +246,8 @@ class MissHandler:
         except EncoderOverloaded:
             raise
         except EncoderUnavailable as error:
+            if isinstance(error, NoWorker) and isinstance(local_error, EncoderBusy):
+                raise local_error from None  # This node does run the encoder, so its full queue is the only reason.
             reasons = f"{str(local_error).removesuffix('.')}; {error}"
             raise type(error)(reasons, min(local_error.retry_after_s, error.retry_after_s)) from error
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from edgecache.node.lookup.results import LookupOptions, Request
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.errors import EncoderUnavailable
+from edgecache.protocol.errors import EncoderBusy, EncoderUnavailable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.fakes import FakeEncoder, features_of
@@ -203,6 +203,13 @@ async def test_unavailable_encoder_returns_503(client: Client, node: LocalNode) 
     response = await client.post("/v1/features", data=PHOTO)
     assert response.headers["Retry-After"] == "3"
     assert await problem(response, 503) == "its worker died; no reachable member runs the encoder"
+
+
+async def test_full_queue_does_not_claim_that_nobody_runs_the_encoder(client: Client, node: LocalNode) -> None:
+    node.encoder.error = EncoderBusy("64 images are queued for the encoder")
+    response = await client.post("/v1/features", data=PHOTO)
+    assert response.headers["Retry-After"] == "1"
+    assert await problem(response, 503) == "64 images are queued for the encoder"
 
 
 async def test_missing_encoder_is_reported(bare_node: LocalNode, serve: Serve) -> None:
