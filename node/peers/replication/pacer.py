@@ -15,6 +15,10 @@ WINDOW_S = 0.008
 WINDOW_BYTES_MIN = 16 * 1024
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
 SAMPLES = 16
+# A window that has queued behind a burst makes the link look slow, and only later windows can correct that. This limit
+# on the pause therefore doubles with each further sample.
+FIRST_PAUSE_MAX_S = 4.0
+REST_MAX_S = 1.0  # A window that takes longer than this was waiting, not computing.
 
 
 class Pacer:
@@ -24,6 +28,7 @@ class Pacer:
         """`sender_share` is this node's part of what all senders have to transfer."""
         self._share = LINK_SHARE * max(sender_share, SENDER_SHARE_MIN)
         self._link_samples, self._peer_samples = SampleWindow(SAMPLES), SampleWindow(SAMPLES)  # Seconds per byte.
+        self._latest_sample = 0.0
 
     @property
     def window_bytes(self) -> int:
@@ -37,12 +42,17 @@ class Pacer:
         """Record that a window was acknowledged after `elapsed_s`, of which the peer spent `busy_s` storing it."""
         if nbytes >= WINDOW_BYTES_MIN / 2:  # The time of a smaller one is mostly jitter.
             transit_s = max(0.0, elapsed_s - busy_s)
-            self._link_samples.add(max(transit_s - round_trip_s, transit_s / 4) / nbytes)
+            self._latest_sample = max(transit_s - round_trip_s, transit_s / 4) / nbytes
+            self._link_samples.add(self._latest_sample)
             self._peer_samples.add(busy_s / nbytes)
 
     def pause_s(self, nbytes: int, active_s: float) -> float:
         """Return the pause after a window of `nbytes` that took `active_s` to read, send and store."""
-        return max(nbytes * _estimate(self._link_samples) / self._share - active_s, rest_s(active_s))
+        # Other traffic can only delay a window, so a single fast one shows that the link has recovered.
+        link_s = nbytes * min(_estimate(self._link_samples), self._latest_sample)
+        limit_s = FIRST_PAUSE_MAX_S * 2.0 ** (len(self._link_samples) - 1)
+        pause_s = min(link_s / self._share - active_s, limit_s)
+        return max(pause_s, min(rest_s(active_s), REST_MAX_S))
 
 
 def _estimate(samples: SampleWindow) -> float:

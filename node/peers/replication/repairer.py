@@ -2,6 +2,9 @@
 
 A *gap* is a key that this node holds and that one of its replicas does not list. Its cause does not matter. The first
 holder on the ring closes it, and the others take over if it persists. `list_changes.py` chooses the keys to compare.
+
+A pass only queues the gaps, so it never waits for a transfer. A member with more gaps than its part of the queue
+holds gets a scan of its own, which advances at that member's pace.
 """
 
 from __future__ import annotations
@@ -9,13 +12,17 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
+from ....common.tasks import Job, spawn
 from ....protocol.fingerprints import fingerprint
 from ....protocol.messages import KEYS_MAX
 from ...tiers.tier import in_batches
+from .copier import Terms
+from .copy_queue import QUEUED_KEYS_MAX, CopyQueue
 from .list_changes import ListChanges
 from .pacer import rest_s
 
@@ -57,9 +64,12 @@ class Repairer:
         copier: Copier,
         hints_max: int,
         now: Callable[[], float],
+        *,
+        is_stable: Callable[[], bool],
+        is_rebalancing_to: Callable[[NodeId], bool],
     ) -> None:
-        self.gaps: Counter[NodeId] = Counter()
-        """How many copies each replica was last known to lack, among those that it could accept."""
+        self._is_stable = is_stable
+        self._is_rebalancing_to = is_rebalancing_to
         self._me = selector.me
         self._rings = selector.rings
         self._peers = selector.peers
@@ -70,6 +80,14 @@ class Repairer:
         self._changes = ListChanges(hints_max)
         self._unlisted: list[tuple[NodeId, int]] = []  # The fingerprints that members have dropped since the last pass.
         self._waits: dict[NodeId, _Wait] = {}
+        self._queue = CopyQueue("Repair", self._send)
+        self._overflowed: dict[NodeId, None] = {}  # The members whose own scan has yet to start.
+        self._scans: dict[NodeId, asyncio.Task[None]] = {}
+        self._scanning = asyncio.Lock()  # The scans take turns, so that they rest as much as a single one.
+        self._scan_job = Job("A scan for missing copies")
+        self._failed: Counter[NodeId] = Counter()  # The keys of the transfers that have failed since `_polled_at`.
+        self._failed_before: Counter[NodeId] = Counter()
+        self._polled_at = 0.0
         self._pass_at = 0.0
         self._untracked_at = 0.0
         self._seen_lists = (0, 0)
@@ -83,7 +101,25 @@ class Repairer:
         """Whether every change to the key lists has been compared, and no gap remains to be closed."""
         if any(each.refusals.retry_at < math.inf for each in self._copier.receivers.values()):
             return False
+        if self._queue or self._scans or self._overflowed:
+            return False
         return not (self._changes.has_keys or self._changes.needs_scan or self._unlisted)
+
+    def count_gaps(self) -> int:
+        """Estimate how many copies the replicas lack, among those that they would accept."""
+        gaps = self._failed | self._failed_before
+        for node, progress in self._copier.progress.items():
+            if progress.is_waiting:
+                gaps[node] = max(gaps[node], self._queue.count(node), node in self._scans)
+        return gaps.total()
+
+    def _is_sending_to(self, node: NodeId) -> bool:
+        return self._queue.count(node) > 0 or node in self._scans or node in self._overflowed
+
+    async def close(self) -> None:
+        for scan in self._scans.values():
+            scan.cancel()
+        await asyncio.gather(self._queue.close(), *self._scans.values(), return_exceptions=True)
 
     # -- what to compare ----------------------------------------------------------------------------------------
 
@@ -92,7 +128,7 @@ class Repairer:
 
     def on_reconnected(self, node: NodeId) -> None:
         """Look for the gaps of `node`, which were ignored while it was unreachable."""
-        self._copier.receivers[node].failing_since = math.inf
+        self._copier.progress[node].failing_since = math.inf
         self.reconsider(node)
 
     def reconsider(self, node: NodeId) -> None:
@@ -121,9 +157,11 @@ class Repairer:
     def poll(self) -> bool:
         """Return whether a pass is due. Call this every second."""
         now = self._now()
+        self._start_scans()
         if now < self._pass_at:
             return False
         self._schedule_pass()
+        self._forget_failures()
         self._directory.journal.flush()
         lists = self._directory.changes, self._directory.journal.listings
         if lists != self._seen_lists:
@@ -134,8 +172,8 @@ class Repairer:
             if now >= receiver.refusals.retry_at:
                 receiver.refusals.allow_retries()
                 self.compare_all()
-            if receiver.is_full and protected_bytes != self._seen_protected_bytes:
-                self._changes.add_all(is_urgent=False)  # An entry that it had no room for may now be an indexed file.
+            if (receiver.is_full or receiver.has_declined) and protected_bytes != self._seen_protected_bytes:
+                self._changes.add_all(is_urgent=False)  # An entry that it did not take may now be an indexed file.
         self._seen_protected_bytes = protected_bytes
         if self._changes.lost_hints != self._seen_lost_hints and now >= self._untracked_at:
             self._seen_lost_hints = self._changes.lost_hints
@@ -144,6 +182,15 @@ class Repairer:
                 if not self._directory.has_complete_list(node):
                     self._rings.request_repair(node)
         return self._changes.has_keys or bool(self._unlisted) or self._is_scan_due()
+
+    def _forget_failures(self) -> None:
+        """Forget the failures that the last pass did not repeat. Those gaps have been closed in another way."""
+        self._failed_before = self._failed
+        self._failed = Counter()
+        for node, progress in self._copier.progress.items():
+            if progress.failed_at < self._polled_at and self._rings.is_balanced and not self._is_sending_to(node):
+                progress.failing_since = math.inf
+        self._polled_at = self._now()
 
     def _schedule_pass(self) -> None:
         interval_s = INTERVAL_S_PER_MEMBER * (len(self._rings.ring().nodes) - 1)
@@ -182,43 +229,43 @@ class Repairer:
     # -- a pass -------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Compare the keys that are due, and send the missing copies. A change of the members ends the pass."""
+        """Compare the keys that are due, and queue the missing copies. A change of the members ends the pass."""
         is_complete = False
         try:
-            is_complete = await self._close_gaps(self._rings.ring())
+            is_complete = await self._queue_gaps(self._rings.ring())
         finally:
             self._schedule_pass()
             if not is_complete:
                 self.compare_all()
 
-    async def _close_gaps(self, ring: Ring) -> bool:
-        self._copier.begin_pass(ring.nodes)
+    async def _queue_gaps(self, ring: Ring) -> bool:
+        self._copier.forget_departed()
         await self._review_unlisted(ring.replicas)
         plan: dict[NodeId, list[bytes]] = defaultdict(list)
-        failed: Counter[NodeId] = Counter()
         left_to_others: Counter[NodeId] = Counter()
         for keys, is_hinted in self._select_keys():
-            if not self._rings.is_balanced:
+            if not self._is_current(ring):
                 return False
             started = self._now()
             for key, node in self._find_gaps(keys, ring, includes_untracked=is_hinted):
-                if self._directory.has_complete_list(node):
-                    self._changes.repeat_key(key)  # Only the key list confirms that the copy has lasted.
-                    if not self._is_first_holder(key, ring):
-                        left_to_others[node] += 1
-                        if node not in self._waits or not self._waits[node].is_over:
-                            continue
+                is_tracked = self._directory.has_complete_list(node)
+                if is_tracked and self._is_rebalancing_to(node):
+                    continue  # All keys are compared when rebalancing ends.
+                if is_tracked and not self.is_first_holder(key, ring):
+                    left_to_others[node] += 1
+                    if not self._has_taken_over(node):
+                        self._changes.repeat_key(key)
+                        continue
                 plan[node].append(key)
             await asyncio.sleep(rest_s(self._now() - started))
             if sum(map(len, plan.values())) >= KEYS_MAX:  # Fewer keys would not fill the messages.
-                await self._send(plan, failed)
-        await self._send(plan, failed)
+                self._enqueue(plan, ring)
+        self._enqueue(plan, ring)
         self._update_waits(left_to_others)
-        self.gaps = failed
-        for node, receiver in self._copier.receivers.items():
-            if node not in failed:
-                receiver.failing_since = math.inf
         return True
+
+    def _is_current(self, ring: Ring) -> bool:
+        return self._is_stable() and ring is self._rings.ring()
 
     def _find_gaps(self, keys: list[bytes], ring: Ring, *, includes_untracked: bool) -> Iterator[tuple[bytes, NodeId]]:
         """Yield each of `keys` with each reachable replica that does not list it and may accept it."""
@@ -230,7 +277,7 @@ class Repairer:
                 if is_comparable and self._copier.may_accept(node, key) and key in self._store:
                     yield key, node
 
-    def _is_first_holder(self, key: bytes, ring: Ring) -> bool:
+    def is_first_holder(self, key: bytes, ring: Ring) -> bool:
         for node in ring.walk(key):
             if node == self._me:
                 break
@@ -238,20 +285,16 @@ class Repairer:
                 return False
         return True
 
-    async def _send(self, plan: dict[NodeId, list[bytes]], failed: Counter[NodeId]) -> None:
-        """Send each node its keys, empty `plan`, and count the transfers that must be repeated in `failed`."""
-        for node, keys in plan.items():
-            self.gaps[node] = max(self.gaps[node], len(keys))
-            if not await self._copier.copy(node, keys, lambda: self._rings.is_balanced):
-                failed[node] += len(keys)
-                for key in keys:
-                    self._changes.repeat_key(key)
-        plan.clear()
+    def _has_taken_over(self, node: NodeId) -> bool:
+        return node in self._waits and self._waits[node].is_over
 
     def _update_waits(self, left_to_others: Counter[NodeId]) -> None:
         """Take over the gaps of a replica once their number has stopped falling."""
         now = self._now()
         waits = {}
+        for node, wait in self._waits.items():  # This pass has not seen the gaps that are queued or that need a scan.
+            if wait.is_over and (self._is_sending_to(node) or self._changes.needs_scan):
+                waits[node] = wait
         for node, gaps in left_to_others.items():
             wait = waits[node] = self._waits.get(node) or _Wait(gaps, now)
             if gaps < wait.gaps:
@@ -259,3 +302,73 @@ class Repairer:
                 wait.since = now
             wait.is_over |= now - wait.since >= TAKEOVER_S
         self._waits = waits
+
+    # -- transfers ----------------------------------------------------------------------------------------------
+
+    def _enqueue(self, plan: dict[NodeId, list[bytes]], ring: Ring) -> None:
+        """Move the keys of `plan` to the queue, in which each member has an equal part."""
+        for node, keys in plan.items():
+            if self._queue.count(node) < QUEUED_KEYS_MAX // (len(ring.nodes) - 1):
+                self._queue.add(node, keys)
+            elif self._directory.has_complete_list(node):
+                self._overflowed[node] = None
+            else:
+                self._repeat(keys)
+        plan.clear()
+
+    def _repeat(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            self._changes.repeat_key(key)
+
+    async def _send(self, node: NodeId, keys: list[bytes]) -> None:
+        """Send `node` the `keys` that it is still a replica of, and have the next pass check the result."""
+        ring = self._rings.ring()
+        keys = [key for key in keys if node in ring.holders(key)]
+        if not keys:
+            return
+        # Gaps arise where entries are written, however small that device's disk is.
+        share = max(self._copier.share_among(ring.nodes), 1 / len(ring.nodes))
+        declined = None
+        try:
+            declined = await self._copier.copy(node, keys, Terms(share, partial(self._is_current, ring)))
+        finally:
+            if declined is None:
+                self._failed[node] += len(keys)
+                self._repeat(keys)
+        if declined is not None:
+            del self._failed_before[node]
+            if self._directory.has_complete_list(node):  # Only the key list confirms that a copy has lasted.
+                self._repeat(key for key in keys if key not in declined)
+
+    def _start_scans(self) -> None:
+        for node in list(self._overflowed):
+            if node not in self._scans and not self._queue.count(node):
+                del self._overflowed[node]
+                self._scans[node] = spawn(self._scan_job.run(partial(self._scan, node)))
+
+    async def _scan(self, node: NodeId) -> None:
+        is_complete = False
+        try:
+            is_complete = await self._send_all_gaps(node, self._rings.ring())
+        finally:
+            del self._scans[node]
+            if not is_complete:
+                self.compare_all()
+
+    async def _send_all_gaps(self, node: NodeId, ring: Ring) -> bool:
+        """Compare every key with the list of `node`, and send what it lacks. Return False if that is interrupted."""
+        batch: list[bytes] = []
+        for keys in self._store.scan_keys():
+            if not self._is_current(ring) or self._failed[node]:
+                return False
+            async with self._scanning:
+                started = self._now()
+                for key, replica in self._find_gaps(keys, ring, includes_untracked=False):
+                    if replica == node and (self._has_taken_over(node) or self.is_first_holder(key, ring)):
+                        batch.append(key)
+                await asyncio.sleep(rest_s(self._now() - started))
+            if len(batch) >= KEYS_MAX:
+                await self._send(node, batch)
+                batch = []
+        await self._send(node, batch)
+        return True

@@ -6,14 +6,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.node.directory import directory
-from edgecache.node.peers.replication import refusals
+from edgecache.node.peers.replication import rebalancer, refusals, repairer
 from edgecache.node.peers.replication.rebalancer import STALLED_S
+from edgecache.node.tiers.doorkeeper import Doorkeeper
 from edgecache.protocol import fingerprints
 from edgecache.protocol.messages import ANTI_ENTROPY, CAPABILITIES
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import frame_payload, numbered_key, numbered_payload
+from edgecache.simulations.machines.links import LINKS, parse_link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
+from tests.node.library.helpers import index, key_of
 from tests.simulations.consistency.helpers import TOKENS, token_payload
 
 
@@ -177,3 +180,183 @@ async def test_health_reports_copies_that_stay_missing():
         del holder.peers.put_many
         await asyncio.sleep(60)
         assert (holds(replica, keys), holder.monitor.poll_issues()) == (True, [])
+
+
+@pytest.mark.parametrize("obstacle", ["endless transfer", "slow disk"])
+@in_virtual_time
+async def test_health_reports_missing_copies_although_no_transfer_has_failed(obstacle):
+    async with running(2) as cluster:
+        holder, replica = cluster.nodes
+        is_over = asyncio.Event()
+        read = holder.store.read
+
+        async def read_later(key):
+            if obstacle == "endless transfer":
+                await is_over.wait()
+            return await read(key) if is_over.is_set() else None
+
+        holder.store.read = read_later
+        keys = plant(holder, [0])
+        await asyncio.sleep(STALLED_S + 20)
+        assert [issue.summary for issue in holder.monitor.poll_issues()] == ["Entries have too few copies"]
+        is_over.set()
+        await asyncio.sleep(10)
+        assert (holds(replica, keys), holder.monitor.poll_issues()) == (True, [])
+
+
+@in_virtual_time
+async def test_health_recovers_if_the_missing_copy_arrives_in_another_way():
+    async with running(2) as cluster:
+        holder, replica = cluster.nodes
+        holder.peers.put_many = AsyncMock(return_value=None)
+        plant(holder, [0])
+        await asyncio.sleep(STALLED_S + 20)
+        assert holder.monitor.poll_issues()
+        plant(replica, [0])
+        await asyncio.sleep(20)
+        assert (holder.monitor.poll_issues(), holder.rebalancer.status().shortage) == ([], "")
+
+
+# Slow links
+
+
+def plant_frames(node, numbers):
+    for number in numbers:
+        node.store.put(frame_payload(numbered_key(number), 1))
+    return [numbered_key(number).packed for number in numbers]
+
+
+def slow_link_of(slow_index, mbit):
+    return lambda index: parse_link(f"lan:mbit={mbit}") if index == slow_index else LINKS["lan"]
+
+
+@in_virtual_time
+async def test_small_device_repairs_at_a_tenth_of_the_link_beside_a_server():
+    async with running(2, link=slow_link_of(0, 4), disk_bytes={0: 8 << 20, 1: 256 << 20}) as cluster:
+        device, server = cluster.nodes
+        keys = plant_frames(device, range(60))
+        await cluster.wait_until(lambda: device.stats.moved > 0)
+        elapsed_s = await cluster.wait_until(lambda: holds(server, keys))
+        assert 0.08 < sum(map(server.store.size_of, keys)) / elapsed_s / 500_000 < 0.2
+
+
+@in_virtual_time
+async def test_slow_member_delays_neither_other_members_nor_a_new_ring():
+    async with running(3, copies=4, link=slow_link_of(1, 0.2)) as cluster:
+        holder, slow, fast = cluster.nodes
+        keys = plant_frames(holder, range(60))
+        await cluster.wait_until(lambda: holds(fast, keys), 20)
+        await asyncio.sleep(60)
+        keys += plant_frames(holder, [60])
+        await cluster.wait_until(lambda: holds(fast, keys), 15)
+        newcomer = await cluster.join()
+        # The slow member is itself the sender of some of the entries that it holds.
+        await cluster.wait_until(lambda: all(key in newcomer.store or key in slow.store for key in keys), 25)
+        assert 0 < sum(key in slow.store for key in keys) < 30
+        await asyncio.sleep(STALLED_S)
+        assert (holds(slow, keys), holder.monitor.poll_issues()) == (False, [])
+
+
+@in_virtual_time
+async def test_repairs_continue_while_a_slow_newcomer_receives_its_share():
+    async with running(2, copies=3, link=slow_link_of(2, 0.2)) as cluster:
+        holder, fast = cluster.nodes
+        plant_frames(holder, range(60))
+        await asyncio.sleep(20)
+        await cluster.join()
+        await asyncio.sleep(40)
+        keys = plant(holder, [60])
+        await cluster.wait_until(lambda: holds(fast, keys), 15)
+        assert holder.rebalancer.status().rebalancing == "copying"
+
+
+@pytest.fixture
+def small_queue(monkeypatch):
+    for module in repairer, rebalancer:
+        monkeypatch.setattr(module, "QUEUED_KEYS_MAX", 4)
+        monkeypatch.setattr(module, "KEYS_MAX", 4)
+
+
+@pytest.mark.usefixtures("small_queue")
+@in_virtual_time
+async def test_copies_beyond_the_queue_arrive_once():
+    async with running(2, copies=3, link=slow_link_of(1, 4)) as cluster:
+        holder, replica = cluster.nodes
+        keys = plant(holder, range(600))
+        scans = spy(holder.store, "scan_keys")
+        await asyncio.sleep(30)
+        assert (holds(replica, keys), scans.call_count) == (True, 1)
+        newcomer = await cluster.join()
+        await asyncio.sleep(50)
+        assert (holds(newcomer, keys), holder.rebalancer.is_done) == (True, True)
+        assert holder.stats.moved + replica.stats.moved == 2 * len(keys)
+
+
+# --disk-admit second-use
+
+
+async def film(camera, count=20):
+    """Have `camera` spare its disk and store more frames than its memory holds. Return their keys."""
+    camera.store.doorkeeper = Doorkeeper()
+    for number in range(count):
+        await camera.writes.put(frame_payload(numbered_key(number), 1), is_fill=True)
+        await asyncio.sleep(0.5)
+    await asyncio.sleep(50)
+    return [numbered_key(number).packed for number in range(count)]
+
+
+@pytest.mark.parametrize("hints_max", [2, 1000])
+@in_virtual_time
+async def test_second_use_replica_declines_only_the_keys_that_it_has_seen(hints_max):
+    async with running(3, copies=3, hints_max=hints_max) as cluster:
+        camera, *servers = cluster.nodes
+        keys = await film(camera)
+        requests = [spy(server.peers, "has") for server in servers]
+        await asyncio.sleep(STALLED_S)
+        assert (camera.stats.bytes_in, len(camera.store.disk.tier)) == (0, 0)
+        for server, request in zip(servers, requests, strict=True):
+            assert (holds(server, keys), server.rebalancer.is_done, request.call_count) == (True, True, 0)
+            assert (server.monitor.poll_issues(), server.rebalancer.status().shortage) == ([], "")
+        unseen = plant_frames(servers[0], range(100, 105))
+        await cluster.wait_until(lambda: holds(camera, unseen), 15)
+
+
+@pytest.mark.parametrize("event", ["restart", "outage"])
+@in_virtual_time
+async def test_returning_server_does_not_send_the_declined_keys(event):
+    async with running(2) as cluster:
+        camera = cluster.nodes[0]
+        keys = await film(camera)
+        if event == "restart":
+            await cluster.crash(1)
+            await cluster.restart(1)
+        else:
+            cluster.network.cut("n0", "n1")
+            await asyncio.sleep(40)
+            cluster.network.heal()
+        await asyncio.sleep(60)
+        assert (cluster.membership_converged(), holds(cluster.nodes[1], keys)) == (True, True)
+        assert (camera.stats.bytes_in, len(camera.store.disk.tier)) == (0, 0)
+
+
+@pytest.mark.parametrize(("size", "copies", "loss"), [(2, 2, "leave"), (3, 2, "crash"), (3, 3, "crash")])
+@in_virtual_time
+async def test_second_use_replica_takes_the_entries_of_a_lost_member(size, copies, loss):
+    async with running(size, copies=copies) as cluster:
+        camera, lost, *others = cluster.nodes
+        keys = [key for key in await film(camera) if all(key in node.store for node in (lost, *others))]
+        assert not holds(camera, keys)
+        await getattr(cluster, loss)(1)
+        await cluster.wait_until(lambda: holds(camera, keys), 40)
+
+
+@in_virtual_time
+async def test_second_use_replica_takes_indexed_files():
+    async with running(2, spares_disk=True, memory_bytes=400_000) as cluster:
+        camera = cluster.nodes[0]
+        await index(camera, [0])
+        await asyncio.sleep(20)
+        key = key_of(0).packed
+        assert key in camera.store.doorkeeper
+        camera.store.evict(key)
+        await cluster.wait_until(lambda: camera.store.is_on_disk(key), 20)
