@@ -70,6 +70,9 @@ class Discovery(Protocol):
         therefore be cheap for healthy members.
         """
 
+    async def find_running(self) -> list[PeerCandidate]:
+        """Return some of the discovered peers that answer now. A killed node stays announced, but does not answer."""
+
     async def stop(self) -> None:
         """Withdraw the announcement within a second. This never raises, and is safe to call twice or before `start`."""
 

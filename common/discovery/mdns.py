@@ -57,10 +57,14 @@ from .query_schedule import INITIAL_INTERVAL_S, QuerySchedule
 
 SERVICE_TYPE = "_edgecache._tcp.local."
 _QUERY, _PTR, _IN = 0, 12, 1  # RFC 1035, 3.2 and 4.1.1
+_SRV = 33  # RFC 2782
 
 # Limits concurrent queries for the missing records of incomplete announcements. Real nodes send all in one packet.
 RESOLVES_MAX = 16
 RESOLVE_TIMEOUT_S = 3.0
+# `find_running` asks the most recently discovered nodes. One that has just multicast its record waits for a second.
+ASKED_NODES_MAX = 16
+ANSWER_WAIT_S = 1.5
 
 INTERFACES_POLL_S = 3.0
 RETRY_BACKOFF_MAX_S = 60.0
@@ -116,6 +120,7 @@ class MdnsDiscovery:
         self._endpoints: dict[InterfaceAddress, _MdnsEndpoint] = {}
         self._failures: dict[InterfaceAddress, _Failure] = {}
         self._candidates: CandidateFilter | None = None
+        self._cluster = ""
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -135,7 +140,13 @@ class MdnsDiscovery:
         """
         assert self._task is None, "started twice"
         self._candidates = CandidateFilter(me)
+        self._cluster = me.cluster
         self._task = spawn(self._run(me, self._candidates, on_discovered), is_permanent=True)
+
+    async def find_running(self) -> list[PeerCandidate]:
+        """Query the discovered nodes of this cluster again, and return those that answer."""
+        answers = await asyncio.gather(*(each.find_running(self._cluster) for each in self._endpoints.values()))
+        return [PeerCandidate(each.id, each.boot, each.name, each.address) for records in answers for each in records]
 
     async def stop(self) -> None:
         """Stop browsing and withdraw the announcements, waiting up to `STOP_TIMEOUT_S`."""
@@ -346,6 +357,27 @@ class _MdnsEndpoint:
         mdns.async_send(query)
         for record in list(self._records.values()):
             self._on_record(record)
+
+    async def find_running(self, cluster: str) -> list[ServiceRecord]:
+        """Ask the known nodes of `cluster` for their SRV records, and return those whose record arrives anew."""
+        asked: dict[str, ServiceRecord] = {}
+        for name, record in reversed(self._records.items()):
+            if isinstance(record, ServiceRecord) and record.cluster == cluster and len(asked) < ASKED_NODES_MAX:
+                asked[name] = record
+        if not asked or self._mdns is None:
+            return []
+        mdns = self._mdns.zeroconf
+        asked_at = current_time_millis()
+        query = DNSOutgoing(_QUERY)
+        for name in asked:
+            query.add_question(DNSQuestion(name, _SRV, _IN))
+        mdns.async_send(query)
+        await asyncio.sleep(ANSWER_WAIT_S)
+        running = []
+        for name, record in asked.items():
+            if any(answer.created >= asked_at for answer in mdns.cache.get_all_by_details(name, _SRV, _IN)):
+                running.append(record)
+        return running
 
     async def renew(self) -> None:
         """Repeat the announcement and restart the browser, which repeats its initial queries."""

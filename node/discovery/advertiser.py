@@ -66,7 +66,7 @@ class Advertiser:
         self._capabilities = capabilities
         self._advertise = advertise
         self._is_secured = is_secured
-        self._listen_address = ("", 0)
+        self.listen_address = ("", 0)
         self._local = LocalAddresses()
         self._host = ""
         """The local IP address to advertise for as long as the device has it."""
@@ -77,7 +77,7 @@ class Advertiser:
 
     def set_listen_address(self, address: Address) -> None:
         """Record the address that the peer port is bound to, and build the `Hello`."""
-        self._listen_address = address
+        self.listen_address = address
         peer_host, peer_port = self._advertise or (_advertised_host(address[0]), address[1])
         http_host, http_port = self._http
         self._hello = messages.Hello(
@@ -153,7 +153,7 @@ class Advertiser:
         """Return the advertised addresses for display, substituting a local address for an unknown host."""
         known = self.advertised_addresses()
         return AdvertisedAddresses(
-            (known.peer[0] or self._host or self._listen_address[0], known.peer[1]),
+            (known.peer[0] or self._host or self.listen_address[0], known.peer[1]),
             (known.http[0] or self._host or self._http[0], known.http[1]),
         )
 

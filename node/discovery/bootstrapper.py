@@ -221,7 +221,7 @@ class PeerBootstrapper:
             connection, is_new = await self._connections.dial(address)
         except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
             reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            if target.is_seed and reason != target.last_error:  # Log only when the reason changes.
+            if not target.is_saved and reason != target.last_error:  # Log only when the reason changes.
                 _log.info("no node at %s: %s", format_address(address), reason)
             target.last_error = reason
             if isinstance(error, KeyMismatch) and self._membership.size == 1:  # Health reports only recent refusals.

@@ -28,6 +28,9 @@ class InMemoryDiscovery:
             self._host, PeerCandidate(me.id, me.boot, me.name, (self._host.address, me.peer_port)), on_discovered
         )
 
+    async def find_running(self) -> list[PeerCandidate]:
+        return self._lan.list_answering(self._host)
+
     async def stop(self) -> None:
         """Withdraw this node's announcement."""
         self._lan.leave(self._host)
@@ -48,6 +51,17 @@ class Lan:
                 loop.call_later(InMemoryDiscovery.DELAY_S, on_discovered, _as_heard(other, other_host, host))
                 loop.call_later(InMemoryDiscovery.DELAY_S, notify, _as_heard(announcement, host, other_host))
         self._announcements[host.name] = (announcement, on_discovered)
+
+    def list_answering(self, host: Host) -> list[PeerCandidate]:
+        """Return the running nodes at the site of `host` that can exchange multicast packets with it."""
+        network = host.network
+        answering = []
+        for name, (announcement, _) in self._announcements.items():
+            other = network.host(name)
+            is_neighbor = other is not host and other.site == host.site and bool(other.listeners)
+            if is_neighbor and network.can_deliver(host.name, name) and network.can_deliver(name, host.name):
+                answering.append(announcement)
+        return answering
 
     def reannounce(self, host: Host) -> None:
         """Announce the node on `host` at its new address."""

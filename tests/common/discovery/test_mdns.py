@@ -17,7 +17,7 @@ from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes, find_nodes
 from edgecache.compat import aio
 from edgecache.simulations.machines.virtual_time import in_virtual_time
-from zeroconf import DNSCache
+from zeroconf import DNSCache, Zeroconf
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from .helpers import txt
@@ -95,6 +95,22 @@ async def test_live_node_is_reported_every_round() -> None:
     cluster = secrets.token_hex(4)
     async with node(make_announcement(cluster), round_s=0.1) as (_, recorder), node(make_announcement(cluster)):
         await recorder.until(lambda seen: len(seen) >= 3)
+
+
+async def test_killed_node_stays_announced_but_is_not_running(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = secrets.token_hex(4)
+    running, killed = make_announcement(cluster), make_announcement(cluster)
+    async with node(make_announcement(cluster), round_s=0.1) as (mdns, recorder), node(running):
+        with monkeypatch.context() as no_goodbye:
+            no_goodbye.setattr(Zeroconf, "generate_unregister_all_services", lambda self: None)
+            async with node(killed):
+                await recorder.until_ids({running.id, killed.id})
+        recorder.candidates.clear()
+        await recorder.until_ids({running.id, killed.id})
+        async with aio.timeout(DEADLINE_S):
+            while not (found := await mdns.find_running()):
+                pass  # A busy machine may answer too late.
+        assert [candidate.id for candidate in found] == [running.id]
 
 
 async def test_restarted_node_is_discovered_immediately() -> None:
