@@ -157,7 +157,7 @@ def test_simultaneous_calls_with_options_agree_on_the_secret_of_their_image(wrap
     watch(monkeypatch, Flight, "complete").side_effect = meet_before_first_claim
     monkeypatch.setattr(function_store, "_SECRET_LEASE_S", TIMEOUT_S)
     monkeypatch.setattr(single_flight, "LEASED_COMPUTE_MIN_S", 0.0)  # Otherwise so fast a function takes no lease.
-    wrappers = [wrap(lambda image, size: runs.append(size)) for _ in range(clients)]
+    wrappers = [wrap(lambda image, size: runs.append(size) or size) for _ in range(clients)]
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda embed: embed(np.zeros((8, 8, 3), np.uint8), 224), [wrappers[0], wrappers[-1]]))
     assert (runs, len(threads)) == ([224], 2)

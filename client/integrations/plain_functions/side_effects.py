@@ -1,6 +1,7 @@
-"""Detects a bound method that keeps arrays in its instance, as a predictor's `set_image` does.
+"""Detects a function that is called for its side effect, as a predictor's `set_image` is.
 
-A hit would skip the method, and leave the previous image's features in the instance.
+A hit would skip it, and leave the previous image's features in the predictor. There are two signs: a bound method
+changes the arrays in its instance, or a function only ever returns None.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ LONG_ITEMS_MIN: Final = 64
 PLAIN_DEPTH_MAX: Final = 4
 PLAIN_ITEMS_MAX: Final = 16_000_000
 CLASSES_MAX: Final = 1024
+HISTORIES_MAX: Final = 1024
 CHUNK_VALUES: Final = 65_536
 
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
@@ -46,7 +48,7 @@ _SKIPPED: Final = (
     logging.Logger, threading.Thread, asyncio.AbstractEventLoop, concurrent.futures.Executor,
 )  # fmt: skip
 _ARRAY_PROTOCOLS: Final = ("__array__", "__array_interface__", "__dlpack__")
-_REMEDY: Final = 'cache the model or a function that returns the array, or pass ignore="self" if nothing else reads it'
+_REMEDY: Final = 'cache the model that computes the array instead, or pass ignore="self" if nothing else reads it'
 
 
 @dataclass(slots=True)
@@ -69,6 +71,24 @@ def get_verdict(function: Any, instance: object) -> Verdict:
     *_, method = unwrap(function)
     cls = instance if inspect.isclass(instance) else type(instance)
     return _verdicts.setdefault(cls, {}).setdefault(getattr(method, "__qualname__", ""), Verdict())
+
+
+@dataclass(slots=True)
+class ResultHistory:
+    """Tells a detector that sometimes finds nothing from a procedure, whose stored None must never hit."""
+
+    has_value: bool = False
+    """Whether the function has returned or hit anything but None in this process."""
+
+    def record(self, result: object) -> None:
+        if result is not None:
+            self.has_value = True
+
+
+@functools.lru_cache(HISTORIES_MAX)
+def get_history(name: str, version: str, code: object) -> ResultHistory:
+    """Return the history that all wrappers of a function share."""
+    return ResultHistory()
 
 
 def hash_arrays(instance: object) -> str:

@@ -1,5 +1,6 @@
-"""A bound method that keeps arrays in its instance always runs."""
+"""A procedure, or a bound method that keeps arrays in its instance, always runs."""
 
+import asyncio
 import logging
 import threading
 from collections import deque
@@ -36,7 +37,12 @@ CHANGES = [
 ]
 
 
-def create_predictor(statement):
+@pytest.fixture(autouse=True)
+def _forget_histories():
+    side_effects.get_history.cache_clear()
+
+
+def create_predictor(statement, result=None):
     class Predictor:
         shared = []  # noqa: RUF012
 
@@ -53,6 +59,7 @@ def create_predictor(statement):
         def __call__(self, n):
             self.calls += 1
             exec(statement)  # noqa: S102
+            return result
 
         async def set_image(self, n):
             self(n)
@@ -96,7 +103,7 @@ def test_change_during_a_bypassed_call_counts():
     [("self.total += 1", {}), ("self.files.append({'ms': 0.1})", {}), ("self.array[0] = n", {"ignore": "self"})],
 )
 def test_counters_and_ignored_instances_are_cached(statement, options):
-    predictor, client = create_predictor(statement), FakeClient()
+    predictor, client = create_predictor(statement, 7), FakeClient()
     for _ in range(2):
         wrap(predictor, client, **options)(1)
     assert predictor.calls == 1
@@ -106,10 +113,11 @@ def test_counters_and_ignored_instances_are_cached(statement, options):
 def test_unchecked_none_is_replaced_but_other_results_still_hit(cache, image):
     predictor = create_predictor("pass")
     wrap(lambda n: None, cache)(image)
+    wrap(lambda n: 7, cache)(2)
+    assert wrap(predictor, cache)(2) == 7
     for _ in range(3):
         wrap(predictor, cache)(image)
-    wrap(lambda n: 7, cache)(2)
-    assert (wrap(predictor, cache)(2), predictor.calls) == (7, 1)
+    assert predictor.calls == 1
 
 
 class Segmenter(torch.nn.Module):
@@ -127,7 +135,7 @@ def test_state_inside_a_torch_model_counts_through_the_key():
 
 
 def test_model_that_is_loaded_by_the_first_call_is_cached_afterward():
-    predictor = create_predictor("if self.calls == 1: self.model = torch.nn.Linear(1, 1).eval()")
+    predictor = create_predictor("if self.calls == 1: self.model = torch.nn.Linear(1, 1).eval()", 7)
     embed = wrap(predictor, FakeClient())
     for _ in range(4):
         embed(1)
@@ -148,10 +156,67 @@ def test_none_that_followed_an_uncached_warm_up_is_no_hit_for_a_fresh_instance()
             self.features = np.zeros(4)
 
         def set_image(self, n):
+            if n is None:
+                return "no image"
             self.features[:] = n
+            return None
 
     warm, fresh, client = Predictor(), Predictor(), FakeClient()
+    wrap(warm.set_image, client)(None)
     warm.set_image(1)
     for predictor in warm, fresh:
         wrap(predictor.set_image, client)(1)
     assert fresh.features[0] == 1
+
+
+@pytest.mark.parametrize(
+    ("images", "options"),
+    [([11, 12], {}), (["frame.jpg", 13], {}), ([11, 12], {"key": str}), ([[11, 12], [12, 13]], {"batched": True})],
+)
+def test_procedure_always_runs(cache, images, options):
+    opened = []
+    set_image = wrap(lambda image: opened.append(image), cache, **options)
+    for image in 3 * images:
+        set_image(image)
+    assert opened == 3 * images
+    assert not set_image.is_cached(images[0])
+
+
+async def test_concurrent_calls_of_an_async_procedure_all_run(cache):
+    opened = []
+
+    async def set_image(image):
+        await asyncio.sleep(0.01)
+        opened.append(image)
+
+    await asyncio.gather(*map(wrap(set_image, cache), [21, 21, 21]))
+    assert opened == [21, 21, 21]
+
+
+def test_none_hits_once_the_function_has_returned_or_hit_something_else():
+    client = FakeClient()
+
+    def list_computed(*images):
+        computed = []
+
+        def detect(count):
+            computed.append(count)
+            return count or None
+
+        for count in images:
+            assert wrap(detect, client)(count) == (count or None)
+        return computed
+
+    assert list_computed(0, 0, 1, 0) == [0, 0, 1]
+    for version in range(side_effects.HISTORIES_MAX):  # The function is forgotten, as in a new process.
+        side_effects.get_history("other", str(version), None)
+    assert list_computed(0, 1, 0) == [0]
+
+
+def test_none_within_a_batch_hits_in_a_new_process():
+    client = FakeClient()
+    for _ in range(2):
+        side_effects.get_history.cache_clear()
+        detect = wrap(lambda images: [None] * len(images), client, batched=True)
+        assert detect([1, 2]) == [None, None]
+    assert detect.cache_info().hits == 2
