@@ -12,7 +12,7 @@ from typing import Final
 
 from torch import nn
 
-from ..torch_modules.cached_method import CachedMethod, find_known_methods
+from ..torch_modules.cached_method import find_known_methods, list_cached_methods
 from ..torch_modules.methods import METHODS, count_weights, find_targets, is_pretrained
 from .hook.sitecustomize import reads_pixels, takes_images
 
@@ -56,7 +56,7 @@ def _is_cached(module: nn.Module) -> bool:
     """Return whether `module` has been found before, or has a part that was cached in another way."""
     if find_known_methods(module):
         return True
-    methods = [value for value in vars(module).values() if isinstance(value, CachedMethod)]
+    methods = list_cached_methods(module)
     if methods:
         return any(method.module is module for method in methods)
     return vars(module).get("_edgecache") is not None  # The program has put its own function around the method.

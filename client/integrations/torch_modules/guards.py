@@ -8,6 +8,8 @@ from itertools import chain, repeat
 from operator import is_
 from typing import Any, Final
 
+from .attributes import Attributes
+
 MISSING: Final = object()
 
 
@@ -39,6 +41,9 @@ class Guards:
         return members
 
     def read_items(self, mapping: Mapping[Any, Any]) -> dict[Any, Any]:
+        if type(mapping) is Attributes:  # Its own views would be checked in Python.
+            names = self.read_members(dict.keys(mapping))
+            return dict(zip(names, self.read_members(dict.values(mapping)), strict=True))
         keys = self.read_members(mapping)
         return dict(zip(keys, self.read_members(mapping.values()), strict=True)) if keys else {}
 

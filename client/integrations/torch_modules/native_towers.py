@@ -10,7 +10,7 @@ from torch import nn
 from ....encoder.native.recipes import LOSSLESS, SMOLVLM, Recipe
 from ....protocol.errors import InvalidValue
 from ...call_keys.bytecode import package_of
-from .object_graph import MethodWrapper
+from .attributes import MethodWrapper
 
 # Maps a tower's `model_type` to the family whose blocks it has, and to its recipe.
 _KINDS: Final = {

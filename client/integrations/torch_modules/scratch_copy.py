@@ -21,7 +21,8 @@ from torch import Tensor, nn
 
 from ...call_keys.bytecode import package_of
 from ...call_keys.hashing import Unhashable
-from .object_graph import OBJECTS_MAX, MethodWrapper, is_pure_python, list_slots, unused_attributes
+from .attributes import MethodWrapper, stands_for_method
+from .object_graph import OBJECTS_MAX, is_pure_python, list_slots, unused_attributes
 
 # A larger array, such as a memory bank, is shared like the weights.
 COPIED_ARRAY_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -99,7 +100,7 @@ class _Copier:
         twin = self._remember(value, base.__new__(type(value)))
         for name, attribute in list(getattr(value, "__dict__", {}).items()):
             # A bound method would put the copy in a reference cycle, which would keep the shared weights alive.
-            if not _stands_for_method(attribute, value, name):
+            if not stands_for_method(attribute, name, vars(value)):
                 vars(twin)[name] = self.copy(attribute)
         for name in list_slots(type(value)):
             if hasattr(value, name):
@@ -123,13 +124,6 @@ class _Copier:
             return value
         vars(twin).update(vars(value))
         return twin
-
-
-def _stands_for_method(attribute: object, owner: object, name: str) -> bool:
-    """Return whether `attribute` only wraps the method `name` that `owner` has from its class."""
-    if not isinstance(attribute, MethodWrapper):
-        return False
-    return attribute.module is owner and attribute.name == name and attribute.replaced is None
 
 
 def _is_weight(tensor: Tensor) -> bool:

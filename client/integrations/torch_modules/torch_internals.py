@@ -10,6 +10,7 @@ import functools
 import logging
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import FrameType
@@ -67,10 +68,47 @@ def find_calling_module(frame: FrameType) -> nn.Module | None:
     return module if isinstance(module, nn.Module) else None
 
 
-def shares_children(first: nn.Module, second: nn.Module) -> bool:
-    """Return whether two modules have the very same table of children, as after copying `__dict__`."""
-    children = vars(first).get("_modules")
-    return children is not None and children is vars(second).get("_modules")
+class _ProbeScripted(Exception):
+    """Ends a probe before anything is compiled, which would change the names in the program's own TorchScript."""
+
+
+class _ScriptProbe(nn.Module):
+    pass
+
+
+def register_script_hook(hook: Callable[[nn.Module], None]) -> str | None:
+    """Call `hook` with each module before TorchScript compiles it. Return the name of an API that prevents that."""
+
+    def prepare(module: nn.Module) -> nn.Module:
+        if isinstance(module, _ScriptProbe):
+            raise _ProbeScripted
+        hook(module)
+        return module
+
+    _torch.nn.Module.__prepare_scriptable__ = prepare
+    # A subclass of `ScriptModule` compiles its layers without calling their `__prepare_scriptable__`.
+    with suppress(AttributeError):  # The probe reports it.
+        create = _torch.jit._recursive.create_script_module
+
+        @functools.wraps(create)
+        def prepare_and_create(nn_module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            if isinstance(nn_module, torch.jit.ScriptModule):
+                prepare(nn_module)
+            return create(nn_module, *args, **kwargs)
+
+        _torch.jit._recursive.create_script_module = prepare_and_create
+    return find_changed_script_api()
+
+
+def find_changed_script_api() -> str | None:
+    """Return the name of the first API through which TorchScript no longer calls the registered hook, or None."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # TorchScript is deprecated.
+        if not run_probe(_probe_script_function):
+            return "Module.__prepare_scriptable__"
+        if not run_probe(_probe_script_class):
+            return "jit._recursive.create_script_module"
+    return None
 
 
 def register_step_hook(hook: Callable[..., None]) -> None:
@@ -183,6 +221,25 @@ def _probe_calling_module() -> bool:
 
     # A program's global hooks must not see this call.
     return any(get_global_hooks()) or getattr(Probe(), CALL_METHOD)() is True
+
+
+def _probe_script_function() -> bool:
+    module = _ScriptProbe()
+    try:
+        return _torch.jit.script(module) is module  # TorchScript is turned off.
+    except _ProbeScripted:
+        return True
+
+
+def _probe_script_class() -> bool:
+    class Probe(torch.jit.ScriptModule, _ScriptProbe):
+        pass
+
+    try:
+        Probe()  # type: ignore[no-untyped-call]
+    except _ProbeScripted:
+        return True
+    return type(Probe) is type  # Without its metaclass, TorchScript is turned off.
 
 
 def _sees_hooks(

@@ -71,6 +71,19 @@ def test_copy_runs_its_own_weights_and_the_original_stays_cached(load, duplicate
     assert read_total(tmp_path).hits == 1
 
 
+def clone_with_zeros(layer):
+    twin = object.__new__(type(layer))
+    weights = {name: torch.zeros_like(weight) for name, weight in layer.named_parameters(recurse=False)}
+    children = {name: clone_with_zeros(child) for name, child in layer.named_children()}
+    vars(twin).update(vars(layer), _parameters=weights, _modules=children)
+    return twin
+
+
+def test_clone_of_a_layer_that_has_run_natively_uses_its_own_weights(load):
+    model, _ = load("native")
+    assert not clone_with_zeros(model.vit.embeddings.patch_embeddings)(PIXELS).any()
+
+
 class Negating(transformers.ViTForImageClassification):
     def __init__(self, model):
         self.__dict__.update(model.__dict__)

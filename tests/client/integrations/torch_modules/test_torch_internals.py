@@ -1,6 +1,7 @@
 """Tests that a private torch API that is missing or has changed causes a bypass, never a crash or a wrong result."""
 
 import importlib
+import inspect
 import os
 import sys
 import threading
@@ -196,3 +197,17 @@ def test_wrapper_tensor_without_the_flatten_protocol(caplog):
     model = Net()
     model.scale = torch.Tensor._make_wrapper_subclass(Wrapper, (1,))
     assert_bypassed("", caplog, model)
+
+
+@pytest.mark.parametrize("name", ["__prepare_scriptable__", "create_script_module"])
+def test_hook_that_torchscript_no_longer_calls(name, monkeypatch):
+    compiler = torch.jit._recursive
+    original = inspect.unwrap(compiler.create_script_module)
+    monkeypatch.setattr(compiler, "create_script_module", original)
+    monkeypatch.setattr(nn.Module, "__prepare_scriptable__", None, raising=False)
+    assert torch_internals.register_script_hook(lambda _: None) is None
+    if name == "create_script_module":
+        compiler.create_script_module = original
+    else:
+        nn.Module.__prepare_scriptable__ = lambda module: module
+    assert name in torch_internals.find_changed_script_api()
