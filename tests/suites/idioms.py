@@ -10,6 +10,7 @@ import re
 import types
 import weakref
 
+import higher
 import onnx
 import open_clip
 import pytest
@@ -144,20 +145,32 @@ class TestTimm:
         use(model)
         use(CONVERSIONS[how](model))
 
-    @pytest.mark.parametrize("how", ["itself", "deepcopy", "trace", "data_parallel"])
+    @pytest.mark.parametrize("how", ["itself", "deepcopy", "trace", "data_parallel", "compile", "export"])
     def test_take_over_the_attributes(self, model, how):
         class Normalizing(type(model)):
             def __init__(self):
                 self.__dict__.update(model.__dict__)
 
-            def forward(self, x):  # With another name than timm's, `trace` fails its check; see contributing/cached.md.
-                return super().forward((x - 0.45) / 0.225)
+            def forward(self, pixels):
+                return super().forward((pixels - 0.45) / 0.225)
 
             def forward_features(self, pixels, **options):
                 return 2 * super().forward_features(pixels, **options)
 
         use(model)
         use(CONVERSIONS[how](Normalizing()))
+        use(model)
+
+    def test_adapt_a_clone_with_higher(self, model):
+        use(model)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with higher.innerloop_ctx(model, optimizer, track_higher_grads=False) as (clone, inner):
+            losses = []
+            for _ in range(3):
+                losses.append(record(nn.functional.cross_entropy(clone(images()), torch.tensor([0, 1]))))
+                inner.step(losses[-1])
+            assert losses[-1] < losses[0]
+            use(clone.forward)
         use(model)
 
     def test_borrow_the_forward_of_another_model(self, model):
@@ -306,6 +319,7 @@ class TestFoundEncoder:
     test_export_to_onnx = TestTimm.test_export_to_onnx
     test_borrow_the_forward_of_another_model = TestTimm.test_borrow_the_forward_of_another_model
     test_differentiate_by_the_input = TestTimm.test_differentiate_by_the_input
+    test_adapt_a_clone_with_higher = TestTimm.test_adapt_a_clone_with_higher
     test_hook_a_layer = TestTimm.test_hook_a_layer
     test_call_functionally = TestTimm.test_call_functionally
     test_autocast = TestTimm.test_autocast

@@ -14,7 +14,7 @@ import torch
 import torchvision
 import ultralytics
 from anomalib.models.image.patchcore.torch_model import PatchcoreModel
-from edgecache.client.integrations.programs.tally import list_uncalled_models
+from edgecache.client.integrations.programs.tally import list_uncalled_models, read_total
 from segment_anything.build_sam import _build_sam
 from ultralytics.models.sam.build import build_mobile_sam
 from ultralytics.utils.nms import TorchNMS
@@ -86,3 +86,50 @@ def test_patchcore():
     model.subsample_embedding(0.1)
     record(model.memory_bank)
     record(model.eval()(torch.rand(2, 3, 64, 64)))
+
+
+class TestTraining:
+    STEPS = {  # noqa: RUF012
+        "sgd": lambda weights: torch.optim.SGD(weights, 0.001).step,
+        "fused": lambda weights: torch.optim.AdamW(weights, fused=True).step,
+        "compiled": lambda weights: torch.compile(torch.optim.SGD(weights, 0.001).step, backend="eager"),
+    }
+
+    @pytest.fixture
+    def model(self):
+        blocks = torchvision.models.regnet.BlockParams([1, 1], [32, 64], [32, 64], [1.0, 1.0], [2, 2])
+        return torchvision.models.RegNet(blocks, num_classes=5)
+
+    @staticmethod
+    def count_lookups():
+        if RUN_DIRECTORY is None:
+            return 0
+        total = read_total(Path(RUN_DIRECTORY))
+        return total.hits + total.misses
+
+    @pytest.mark.parametrize("how", STEPS)
+    def test_trained_model_and_its_average_are_never_looked_up(self, model, how):
+        lookups = self.count_lookups()
+        average = timm.utils.ModelEmaV3(model, decay=0.5)
+        step = self.STEPS[how](model.parameters())
+        held_out = torch.rand(2, 3, 32, 32)
+        for _ in range(3):
+            for batch in torch.rand(20 if how == "compiled" else 2, 2, 3, 32, 32):
+                with torch.enable_grad():
+                    record(model.train()(batch).square().mean()).backward()
+                step()
+                model.zero_grad()
+                average.update(model)
+            record([model.eval()(held_out), average.module(held_out)])
+        assert self.count_lookups() == lookups
+
+    def test_frozen_backbone_under_a_training_head(self, model):
+        whole = torch.nn.Sequential(model.requires_grad_(False), torch.nn.Linear(5, 2))
+        step = self.STEPS["fused"](whole.parameters())
+        for batch in 3 * list(torch.rand(6, 2, 3, 32, 32)):
+            whole.train()
+            model.eval()
+            with torch.enable_grad():
+                record(whole(batch).square().mean()).backward()
+            step()
+            whole.zero_grad()

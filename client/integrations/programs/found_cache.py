@@ -17,18 +17,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
+from torch import nn
 
 from ....common.bounded_dict import BoundedDict
-from ....compat import aio
-from ....protocol.errors import EdgeCacheError
-from ... import responses
 from ...call_keys.hashing import hash_value
 from ...lookup_budget import LookupBudget
 from ...puts import PutRequest
 from ...tensors import convert_note
 from ..packing import CachedResult, pack
 from .allowance import Allowance
-from .automatic_cache import AutomaticCache
+from .automatic_cache import FAILURES, TIMEOUT_S, AutomaticCache
+from .model_watch import ModelWatch, open_optimizer_log
 from .tally import Tally, record
 
 if TYPE_CHECKING:
@@ -36,9 +35,6 @@ if TYPE_CHECKING:
 
 ALLOWANCES_MAX: Final = 16
 _DIGEST: Final = hash_value("allowance")
-_TIMEOUT_S: Final = 1.0
-_ASSUMED_CAPACITY_BYTES: Final = 2**30  # The private node's default, for a node that does not answer in time.
-_FAILURES: Final = (EdgeCacheError, RuntimeError, *aio.TIMEOUT_ERRORS)
 
 # By client, encoder and version. They outlive their models, because a program may build one for every image.
 _allowances: BoundedDict[tuple[object, str, str], tuple[Allowance, FoundCache]] = BoundedDict(ALLOWANCES_MAX)
@@ -51,15 +47,22 @@ class FoundCache(AutomaticCache):
 
     def __init__(self, name: str, directory: str) -> None:
         super().__init__(name, directory)
+        self.watches: list[ModelWatch] = []
+        """One for each cached method of the encoder."""
         self._has_reported_stop = False
         self._uploads: dict[int, concurrent.futures.Future[Any]] = {}  # By process, since a fork inherits no upload.
+
+    def add_watch(self, module: nn.Module) -> ModelWatch:
+        watch = ModelWatch(module, open_optimizer_log())
+        self.watches.append(watch)
+        return watch
 
     def load_allowance(self, encoder: str, version: str) -> Allowance:
         key = self.configuration, encoder, version
         if (known := _allowances.get(key)) is not None:
             return known[0]
         allowance = Allowance(self._capacity_bytes)
-        for saved in super().load([_DIGEST], encoder, version, LookupBudget(_TIMEOUT_S)).values():
+        for saved in super().load([_DIGEST], encoder, version, LookupBudget(TIMEOUT_S)).values():
             stored_bytes, checksums = saved.value
             allowance = Allowance(self._capacity_bytes, stored_bytes, checksums.tolist())
         _register_final_save()
@@ -70,7 +73,7 @@ class FoundCache(AutomaticCache):
         upload = self._uploads.get(os.getpid())
         if upload is not None and not upload.done():
             return
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             core, _ = self.connect()
             stored_bytes, checksums = self.load_allowance(encoder, version).take_snapshot()
             entry = pack(CachedResult((stored_bytes, np.array(checksums, np.uint64)), 0.0))
@@ -81,7 +84,7 @@ class FoundCache(AutomaticCache):
 
     def wait_for_upload(self) -> None:
         if (upload := self._uploads.get(os.getpid())) is not None:
-            concurrent.futures.wait([upload], _TIMEOUT_S)
+            concurrent.futures.wait([upload], TIMEOUT_S)
 
     def load(
         self, digests: Sequence[bytes], encoder: str, version: str, budget: LookupBudget, device: object = None
@@ -123,24 +126,10 @@ class FoundCache(AutomaticCache):
             )
             record(self._directory, Tally(notes=[note]))
 
-    @functools.cached_property
-    def _capacity_bytes(self) -> int:
-        with suppress(*_FAILURES):
-            core, executor = self.connect()
-            return int(executor.run_on_loop(_fetch_capacity_bytes(core)))
-        return _ASSUMED_CAPACITY_BYTES
-
-
-async def _fetch_capacity_bytes(core: ClientCore) -> int:
-    async with aio.timeout(_TIMEOUT_S):
-        stats = await core.http.request("GET", "/v1/stats", responses.parse_stats)
-    disk = stats.get("tiers", {}).get("disk", {})
-    return int(disk.get("capacity_bytes") or stats["capacity_bytes"])
-
 
 async def _upload(core: ClientCore, put: PutRequest) -> None:
     if core.read_through.is_responsive is not False:
-        with suppress(*_FAILURES):
+        with suppress(*FAILURES):
             await core.pipeline.run(put)
 
 

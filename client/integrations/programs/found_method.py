@@ -11,12 +11,14 @@ import xxhash
 from torch import nn
 
 from ...call_keys.bytecode import package_of
+from ...call_keys.hashing import Unhashable
+from ..torch_modules.attributes import remove_wrappers
 from ..torch_modules.cached_method import CachedMethod, MethodRequest
 from ..torch_modules.call import ModuleCall, NativeRun
 from ..torch_modules.call_policy import CallPolicy
 from ..torch_modules.fingerprint import check_modes
 from ..torch_modules.object_graph import list_slots
-from ..torch_modules.torch_internals import list_tensors
+from ..torch_modules.torch_internals import check_internals, list_tensors
 from .allowance import TimeBudget
 from .found_cache import FoundCache
 
@@ -58,7 +60,10 @@ class FoundMethod(CachedMethod):
     and gives them to a stand-in that lives only as long as the wrapper does.
     """
 
-    __slots__ = ("_attributes", "_checksums", "_class", "_lookups", "_reference", "_stand_in", "_version")
+    __slots__ = (
+        "_attributes", "_checksums", "_class", "_lookups", "_reference", "_seen_changes", "_stand_in", "_version",
+        "_watch",
+    )  # fmt: skip
 
     cache: FoundCache
 
@@ -67,6 +72,8 @@ class FoundMethod(CachedMethod):
         self._version: str | None = None  # That of the latest lookup.
         self._checksums = TimeBudget(CHECKSUM_SHARE, _CHECKSUM_BURST_S)
         self._lookups = TimeBudget(LOOKUP_SHARE)
+        self._watch = cache.add_watch(module)
+        self._seen_changes: int | None = None  # The fingerprinter's count at the latest inspection.
         super().__init__(module, name, cache)
 
     @property
@@ -96,6 +103,11 @@ class FoundMethod(CachedMethod):
         self._class = type(self.module)
         if not request.is_outermost or self.cache.is_stopped:
             return request.original.run()
+        if self._seen_changes is None:  # A model that is already trained or quantized needs no fingerprint.
+            check_internals()
+            self._inspect()
+            if self.cache.is_stopped:
+                return request.original.run()
         encoder = self._state.encoder
         if self._version is None or self.cache.load_allowance(encoder, self._version).left_bytes:
             result = super()._serve(request)
@@ -128,11 +140,42 @@ class FoundMethod(CachedMethod):
     def _begin_call(
         self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any], native: NativeRun | None
     ) -> ModuleCall | None:
-        call = super()._begin_call(policy, args, kwargs, native)
-        if call is not None:
-            self._version = call.version
-            self.cache.load_allowance(self._state.encoder, call.version).record_images(_checksum_images(args, kwargs))
+        try:
+            call = super()._begin_call(policy, args, kwargs, native)
+        except Unhashable:
+            # A call that needs gradients is rejected before the fingerprinter could notice new weights.
+            if torch.is_grad_enabled() or self._has_changed:
+                self._inspect()
+            if self.cache.is_stopped:
+                return None
+            raise
+        if call is None:
+            return None
+        if self._version is None or self._has_changed:
+            self._inspect()
+        if self.cache.is_stopped:
+            return None
+        self._version = call.version
+        self._watch.record_lookup()
+        self.cache.load_allowance(self._state.encoder, call.version).record_images(_checksum_images(args, kwargs))
         return call
+
+    def _finish_hit(self, result: Any, request: MethodRequest) -> Any:
+        self._watch.record_hit()
+        return super()._finish_hit(result, request)
+
+    @property
+    def _has_changed(self) -> bool:
+        return self._state.fingerprinter.changes > (self._seen_changes or 0)
+
+    def _inspect(self) -> None:
+        """Restore the module's own methods for good if it should no longer be cached."""
+        reason = self._watch.inspect(self.module, has_changed=self._has_changed)
+        self._seen_changes = self._state.fingerprinter.changes
+        if reason is not None:
+            self.cache.stop(f"stopped caching {self.cache.name}, which {reason}")
+            remove_wrappers(self.module)
+            vars(self.module)["_edgecache"] = self.cache  # This keeps the next `eval` from finding it again.
 
 
 def _checksum_images(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[int]:

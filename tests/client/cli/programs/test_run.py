@@ -106,6 +106,25 @@ del model, source
 assert weight() is None
 os._exit(0)
 """
+TRAINING = """
+import gc
+gc.disable()
+import os, sys, torch
+from torch import nn
+class Trained(nn.Sequential): ...
+trained, loaded = (cls(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 64, 3)) for cls in (Trained, nn.Sequential))
+pixels = torch.rand(1, 3, 8, 8)
+trained(pixels).sum().backward()
+torch.optim.AdamW(trained.parameters(), fused=True).step()
+trained.zero_grad()
+assert "edgecache" not in sys.modules
+for _ in range(20):
+    loaded.load_state_dict(loaded.state_dict())
+torch.set_grad_enabled(False)
+for model in trained, trained, loaded, loaded:
+    model.eval()(pixels)
+os._exit(0)
+"""
 # Like torch before 2.1, this has no `compiler`.
 OLD_TORCH = """
 from types import SimpleNamespace
@@ -202,6 +221,12 @@ def test_kept_layers_are_found_within_forward_and_freed_without_a_collection(run
     done = run("--url", url, sys.executable, "-c", PLAIN_TORCH)
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert done.stderr.startswith("edgecache: 2 hits, 2 misses")
+
+
+def test_fused_step_before_the_first_validation_is_training_but_loading_checkpoints_is_not(run, url):
+    done = run("--url", url, sys.executable, "-c", TRAINING)
+    assert "edgecache: 1 hit, 1 miss" in done.stderr
+    assert done.stderr.endswith("; stopped caching Trained, which the program trains\n")
 
 
 def test_old_torch_without_edgecache_runs_and_repeated_calls_of_eval_rarely_search(run, tmp_path):

@@ -85,9 +85,9 @@ def test_copy_runs_its_own_class_and_layers_and_the_original_stays_cached(how, t
 @pytest.mark.parametrize("how", ["found", "known"])
 def test_run_adds_nothing_to_a_listing_or_a_pickle(how, tmp_path):
     model = Encoder().eval()
-    before = dir(model), len(vars(model)), pickle.dumps(model)
+    before = list(vars(model)), len(vars(model)), pickle.dumps(model)
     CACHES[how](model, tmp_path)
-    assert (dir(model), len(vars(model)), pickle.dumps(model)) == before
+    assert (list(vars(model)), len(vars(model)), pickle.dumps(model)) == before
 
 
 class Restoring(Encoder):

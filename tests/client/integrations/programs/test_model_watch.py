@@ -1,0 +1,150 @@
+"""A found encoder is cached only while it is unquantized, and the program neither trains it nor keeps changing it."""
+
+import copy
+import zlib
+
+import pytest
+import torch
+from edgecache.client.integrations.programs import model_watch
+from edgecache.client.integrations.programs.model_watch import CHANGES_MAX, WRITES_MAX
+from edgecache.client.integrations.programs.tally import read_total
+from edgecache.client.integrations.programs.torch_models import cache_found_encoders, record_load
+from edgecache.client.integrations.torch_modules.cached_method import find_cached_methods
+from torch import nn
+from torch.nn.utils import prune
+
+from tests.client.integrations.programs.helpers import Encoder, find, node  # noqa: F401
+from tests.client.integrations.torch_modules.helpers import images, inference  # noqa: F401
+
+PIXELS = images(1)
+
+
+@pytest.fixture
+def model(request, tmp_path):
+    torch.manual_seed(zlib.crc32(request.node.name.encode()))  # The tests share a node, but no entries.
+    return find(Encoder(nn.Linear(4, 4)), tmp_path)
+
+
+@torch.enable_grad()
+def train(model, pixels=PIXELS, **options):
+    optimizer = torch.optim.AdamW(model.parameters(), **options)
+    model(pixels).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def load(module, state):
+    module.load_state_dict(state)
+    record_load(module)
+
+
+def assert_stopped(model, directory, reason, misses=0):
+    assert torch.equal(model(PIXELS), copy.deepcopy(model)(PIXELS))
+    cache_found_encoders(model, str(directory))
+    assert not find_cached_methods(model)
+    total = read_total(directory)
+    assert (total.notes, total.misses) == ([f"stopped caching Encoder, which {reason}"], misses)
+
+
+@pytest.mark.parametrize("options", [{}, {"fused": True}, {"foreach": True}])
+@pytest.mark.parametrize("is_found_later", [False, True])
+def test_one_step_of_an_optimizer_is_training(model, options, is_found_later, tmp_path):
+    if is_found_later:
+        model = copy.deepcopy(model)
+    train(model, **options)
+    cache_found_encoders(model, str(tmp_path))
+    assert_stopped(model, tmp_path, "the program trains")
+    torch.utils.swap_tensors(model.block.bias, nn.Parameter(torch.zeros(256)))  # It rejects weak references.
+
+
+def test_average_whose_writes_torch_does_not_count_is_training(model, tmp_path):
+    student = copy.deepcopy(model)
+    train(student)
+    for average, weight in zip(model.parameters(), student.parameters(), strict=True):
+        average.data.lerp_(weight, 0.1)
+    assert_stopped(model, tmp_path, "the program trains")
+
+
+def test_average_that_is_found_after_its_updates_is_training(model, tmp_path):
+    average = torch.optim.swa_utils.AveragedModel(model)
+    for _ in range(WRITES_MAX + 1):
+        average.update_parameters(model)
+    cache_found_encoders(average, str(tmp_path))
+    assert_stopped(average, tmp_path, "the program trains")
+
+
+def test_average_that_is_loaded_after_each_step_keeps_changing(model, tmp_path):
+    student = copy.deepcopy(model)
+    for _ in range(CHANGES_MAX + 1):
+        train(student)
+        load(model, student.state_dict())
+    assert_stopped(model, tmp_path, "the program keeps changing")
+
+
+def test_checkpoints_are_cached_whatever_their_number_and_whatever_else_trains(model, tmp_path):
+    for _ in range(WRITES_MAX + 1):
+        load(model, model.state_dict())
+    for _ in range(WRITES_MAX + 1):
+        load(model, Encoder(nn.Linear(4, 4)).state_dict())
+        for _ in range(2):
+            train(nn.Linear(4, 1), model(PIXELS))
+    total = read_total(tmp_path)
+    assert (total.hits, total.notes) == (WRITES_MAX + 1, [])
+
+
+def test_checkpoints_without_any_hit_are_bounded(model, tmp_path):
+    for _ in range(model_watch.CHECKPOINTS_MAX + 1):
+        assert not read_total(tmp_path).notes
+        load(model.after, nn.Linear(4, 4).state_dict())
+        model(PIXELS)
+    assert_stopped(model, tmp_path, "the program keeps changing", misses=3)
+
+
+def test_frozen_backbone_hits_although_it_changes_mode_at_every_step_and_is_converted(model, tmp_path):
+    model.stem[1] = nn.Identity()
+    whole = nn.Sequential(model.requires_grad_(False), nn.Linear(4, 1))
+    for seed in 2 * [*range(6)]:
+        train(whole.train(), images(seed), fused=True)
+        whole.eval()(images(seed))
+    train(whole)
+    for _ in range(2):
+        model.bfloat16()(PIXELS.bfloat16())
+    total = read_total(tmp_path)
+    assert (total.hits, total.notes) == (14, [])
+
+
+CHANGES = {
+    "attribute": lambda model, number: setattr(model, "number", number),
+    "weight": lambda model, _: model.block.weight.data.mul_(0.9),
+    "buffer": lambda model, _: model.stem[1].running_mean.add_(1),
+    "pruned": lambda model, number: number or prune.l1_unstructured(model.block, "weight", 0.5),
+}
+
+
+@pytest.mark.parametrize("how", CHANGES)
+def test_model_that_changes_at_every_call_without_a_hit_is_given_up(model, how, tmp_path):
+    model(images(99))
+    for number in range(CHANGES_MAX + 1):
+        assert not read_total(tmp_path).notes
+        CHANGES[how](model, number)
+        model(images(number))
+    assert not find_cached_methods(model)
+    assert read_total(tmp_path).notes == ["stopped caching Encoder, which the program keeps changing"]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("calls", [0, 1])
+def test_quantized_model_is_not_cached(model, calls, tmp_path):
+    for _ in range(calls):
+        model(PIXELS)
+    torch.ao.quantization.quantize_dynamic(model, {nn.Linear}, inplace=True)
+    assert_stopped(model, tmp_path, "is quantized", misses=calls)
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_summary_names_a_model_whose_first_layer_is_quantized(tmp_path):
+    layers = torch.ao.nn.quantized
+    model = nn.Sequential(layers.Quantize(0.1, 0, torch.quint8), layers.Conv2d(3, 4, 7), layers.DeQuantize())
+    cache_found_encoders(model, str(tmp_path))
+    model(PIXELS)
+    assert read_total(tmp_path).notes == ["stopped caching Sequential, which is quantized"]
