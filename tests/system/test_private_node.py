@@ -141,6 +141,7 @@ import multiprocessing, sys, time, edgecache
 @edgecache.cached(name="my-model", version="1")
 def embed(text):
     print("computed", flush=True)
+    return len(text)
 
 while "edgecache.common.discovery.mdns" not in sys.modules:
     time.sleep(0.001)
