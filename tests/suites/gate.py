@@ -37,6 +37,7 @@ def run_pass(suite: str, log: Path, options: list[str], url: str | None = None) 
     path.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pytest", Path(__file__).with_name(SUITES[suite]), f"--records={path}"]
     command += ["-q", "--tb=short", "--assert=plain", "--noconftest", "-c", os.devnull, "--rootdir=."]
+    command += [f"--confcutdir={Path(__file__).parent}"]  # The name of the clone may not be a valid package name.
     command += ["-p", "tests.suites.plugin", "-p", "no:cacheprovider", *options]
     if url is not None:
         command = [sys.executable, "-c", CLIENT, "run", "--url", url, *command]
