@@ -67,7 +67,7 @@ async def describe_retention(cache: Client, features: Features, fps: float, *, i
     frames = max(*counts, sum(counts) / copies)  # A member with more room than that is a replica of every frame.
     message = (
         f"the cache has room for about {format_period(frames / fps)} of frames at {fps:g} per second and "
-        f"{format_size(frame_bytes)} each, or longer if frames are reused."
+        f"{format_size(frame_bytes)} each, or longer if frames are reused. A popular catalog can halve that."
     )
     if features.shape[0] > 1 and (name := features.key.encoder.name) in PRESET_NAMES:
         message += f" For search alone, a node with --encoder '{name}?output=pooled' holds far more."
