@@ -13,6 +13,7 @@ import os
 import re
 import ssl
 import urllib.error
+import urllib.parse
 import urllib.request
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta, timezone
@@ -72,6 +73,21 @@ def load_s3_options(environment: Mapping[str, str]) -> tuple[S3Config, Callable[
     if explicit_name is None and provider is None:
         return {}, None
     return _region_and_endpoint(environment, profile), provider
+
+
+def explain_endpoint(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str:
+    """Return advice if the endpoint ends in `bucket`, as on R2's dashboard, so that each path has that name twice.
+
+    `endpoint` is the profile's. A proxy may really serve a store under such a path, so this is no reason to refuse it.
+    """
+    setting = "the AWS profile's endpoint_url"
+    if endpoint is None:
+        setting = next(filter(environment.get, _ENDPOINT_VARS), "")
+        endpoint = environment.get(setting, "")
+    is_bucket_added = not _is_true(environment, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+    if is_bucket_added and urllib.parse.urlsplit(endpoint).path.rstrip("/").endswith(f"/{bucket}"):
+        return f"{setting} ends in the bucket's name, which is the likely cause: remove /{bucket} from it"
+    return ""
 
 
 def discover_region(bucket: str, endpoint: str | None, environment: Mapping[str, str]) -> str | None:

@@ -121,7 +121,7 @@ class _Handler(BaseHTTPRequestHandler):
             return self._refuse(404, "NoSuchBucket", "The specified bucket does not exist")
         if signed is not None and signed[2] != s3.region:
             return self._refuse(301, "PermanentRedirect", "Use another endpoint.", x_amz_bucket_region=s3.region)
-        if "list-type" in query:
+        if "list-type" in query and not name:
             return self._list(query.get("prefix", [""])[0], int(query.get("continuation-token", [0])[0]))
         if "uploads" in query or "uploadId" in query:
             return self._multipart(name, query, body)

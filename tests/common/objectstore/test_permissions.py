@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from edgecache.common.objectstore import permissions
-from edgecache.common.objectstore.base import AccessDenied, ObjectStore, RequestRejected
+from edgecache.common.objectstore.base import AccessDenied, ObjectStore, ObjectStoreError, RequestRejected
 from edgecache.common.objectstore.download import download
 from edgecache.common.objectstore.factory import open_object_store
 from edgecache.common.objectstore.names import MARKER
@@ -122,6 +122,15 @@ async def test_403_is_a_miss_with_prefix_scoped_list_permission(
 async def test_missing_bucket_is_an_error(s3: S3) -> None:
     with pytest.raises(RequestRejected, match="NoSuchBucket: there is no such bucket"):
         await download(open_object_store("s3://buckte/prefix"), "features/a", bytes_max=9)
+
+
+@pytest.mark.parametrize(("setting", "path"), [("AWS_ENDPOINT_URL", "/bucket"), ("AWS_ENDPOINT_URL_S3", "/bucket/")])
+async def test_error_names_an_endpoint_that_ends_in_its_bucket(s3, monkeypatch, setting, path):
+    monkeypatch.setenv(setting, s3.url + path)
+    with pytest.raises(ObjectStoreError, match=rf"^{setting} ends in the bucket.* remove /bucket from it \(NoSuchKey"):
+        await open_object_store("s3://bucket/prefix").list_folders("packs/")
+    with pytest.raises(ObjectStoreError, match=r"^NoSuchKey"):
+        await open_object_store("s3://ket/prefix").list_folders("packs/")
 
 
 async def test_archived_object_is_a_miss(s3: S3, objects: ObjectStore) -> None:
