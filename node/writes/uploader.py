@@ -11,13 +11,15 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import compress
 from typing import TYPE_CHECKING
 
 from ...common.tasks import Job
 from ...compat import aio
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.links import stays_at_site
-from ..peers.peer_search import fetch_in_background
+from ..peers.inconclusive import InconclusiveMiss, unresponsive_error
+from ..peers.peers import FETCH_TIMEOUT_S
 from ..tiers.cloud.writer import CLOSE_TIMEOUT_S, RETRY_S
 from ..tiers.cloud_access import belongs_in_cloud
 
@@ -34,16 +36,48 @@ UPLOADS_MAX = 4  # While lookups are using the link, only one upload runs.
 SYNC_VALID_S = 5.0
 SYNC_RETRY_S = 1.0
 SAVE_S = 2.0
+DISK_WAITS_MAX = 120  # Of 0.5 s each, which is enough for the largest payload at 10 MB/s.
 
 
 async def fetch_current(
-    key: bytes, store: TieredStore, selector: PeerSelector, validity: ValidityChecker, now: Callable[[], float]
+    key: bytes, store: TieredStore, selector: PeerSelector, validity: ValidityChecker, *, asks_all: bool = False
 ) -> Payload | None:
-    """Fetch `key` locally or from a peer. Return None unless it is valid."""
-    payload = await store.read(key)
-    if payload is None:
-        payload = await fetch_in_background(selector, key, validity.may_serve, now)
-    return payload if payload and validity.may_serve(payload) else None
+    """Return a valid payload of `key` from this node or a peer, or None if there is none.
+
+    `asks_all` includes the members that neither own nor list the key. One that has just encoded it for this node may
+    have the only copy, before its key list says so.
+
+    Raises:
+        InconclusiveMiss: If this node's disk or a member that may hold the key has not responded.
+    """
+    payload = await _read_patiently(key, store)
+    if payload is not None:
+        return payload if validity.may_serve(payload) else None
+    nodes = selector.possible_holders(key)
+    if asks_all:
+        nodes += [node for node in selector.peers.peer_ids() if node not in nodes and selector.is_available(node)]
+    answers = await asyncio.gather(*(selector.has(node, [key], FETCH_TIMEOUT_S) for node in nodes))
+    silent = [node for node, held in zip(nodes, answers, strict=True) if held is None]
+    for node in compress(nodes, answers):
+        reply = await selector.get(node, key, FETCH_TIMEOUT_S)
+        if reply is None:
+            silent.append(node)
+        elif reply.payload is not None and validity.may_serve(reply.payload):
+            return reply.payload
+    if silent:
+        raise unresponsive_error(list(map(selector.peers.name, silent)))
+    if key in store or store.is_disk_miss_inconclusive(key):
+        raise InconclusiveMiss("the disk did not respond")
+    return None
+
+
+async def _read_patiently(key: bytes, store: TieredStore) -> Payload | None:
+    """Wait for the disk longer than a lookup does, or a slow card would never yield a large payload."""
+    for _ in range(DISK_WAITS_MAX):
+        payload = await store.read(key)  # This joins a read that is still running.
+        if payload is not None or store.disk is None or not store.disk.is_reading(key):
+            return payload
+    return None
 
 
 class Uploader:
@@ -148,7 +182,10 @@ class Uploader:
         """Upload the current value of a fill's key, if it still has one. Return False to try again later."""
         if self._is_obsolete(fill):
             return True
-        payload = await fetch_current(fill.key, self._store, self._peer_selector, self._validity, self._now)
+        try:
+            payload = await fetch_current(fill.key, self._store, self._peer_selector, self._validity, asks_all=True)
+        except InconclusiveMiss:
+            return False
         if self._is_obsolete(fill):
             return True
         if payload is not None and stays_at_site(payload):  # An earlier release has listed it.
@@ -156,7 +193,7 @@ class Uploader:
         if payload is not None and belongs_in_cloud(payload):
             # An unfinished clear is about to delete whatever would make the upload unnecessary.
             return await self._cloud.upload_fill(payload, must_replace=self._validity.order.is_being_cleared(fill.key))
-        if self._store.is_disk_miss_inconclusive(fill.key) or (payload is None and self._may_return(fill.key)):
+        if payload is None and self._may_return(fill.key):
             return False
         try:
             # Its worker may have uploaded it since the miss that led to the encode, which this node still remembers.

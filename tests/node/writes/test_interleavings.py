@@ -291,6 +291,5 @@ async def test_uploads_of_a_backlog_share_one_sync_with_a_member():
 async def test_value_that_is_deleted_while_it_is_read_is_not_current():
     async with LocalCluster() as cluster:
         await put(node := await cluster.start(), 0, 1)
-        now = asyncio.get_running_loop().time
-        fetch = uploader.fetch_current(KEY.packed, node.store, node.peer_selector, node.validity, now)
+        fetch = uploader.fetch_current(KEY.packed, node.store, node.peer_selector, node.validity)
         assert await interleave(fetch, node.store, "read", lambda: delete(node, 0)) == (None, 1)

@@ -15,10 +15,10 @@ from edgecache.node.tiers.cloud.object_backend import ObjectBackend
 from edgecache.node.tiers.cloud.queue import WriteQueue
 from edgecache.node.tiers.cloud.writer import CLOSE_TIMEOUT_S, RETRY_S
 from edgecache.node.tiers.memory.memory_store import MemoryStore
-from edgecache.node.writes import uploader
 from edgecache.node.writes.uploader import SAVE_S, SYNC_RETRY_S, SYNC_VALID_S, UPLOADS_MAX, Uploader
 from edgecache.protocol.keys import EncoderIdentity, QueryKey, digest_of
 from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import (
     NumberedEncoder,
     numbered_image,
@@ -220,7 +220,13 @@ async def test_shutdown_waits_for_uploads_only_if_they_can_proceed(obstacle, wai
     assert harness.now() - started == pytest.approx(wait_s)
 
 
+@pytest.mark.parametrize("holder", [1, 2, 3, 4])
 @in_virtual_time
-async def test_fill_that_has_left_this_node_is_fetched_from_a_peer(monkeypatch):
-    monkeypatch.setattr(uploader, "fetch_in_background", AsyncMock(return_value="payload"))
-    assert await uploader.fetch_current(b"", AsyncMock(read=AsyncMock(return_value=None)), None, Mock(), None)
+async def test_fill_that_has_left_this_node_is_fetched_from_a_peer_that_has_yet_to_list_it(holder):
+    async with (fleet := Fleet(5, has_cloud=True)).cluster as cluster:
+        await asyncio.sleep(130)  # The earlier rings are forgotten.
+        payload = numbered_payload(numbered_key(1), 1)
+        cluster.nodes[holder].store.put(payload)
+        cluster.nodes[0].store.cloud.add_fill(payload)
+        await asyncio.sleep(5)
+        assert values_in(b"".join(fleet.bucket.objects.values())) == {1}

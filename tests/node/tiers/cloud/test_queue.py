@@ -61,25 +61,42 @@ def test_full_queue_drops_oldest_put() -> None:
 
 def test_in_flight_writes_count_toward_limit() -> None:
     write_queue = make_queue(puts_bytes_max=1000)
-    put(write_queue, 1, size=900)
-    batch = take(write_queue)
+    put(write_queue, 0, 1, size=450)
+    batch = take(write_queue) + take(write_queue)
     put(write_queue, 2)
     assert not write_queue.put(key(3), data(200), 0.0, must_replace=False)
-    assert (write_queue.dropped_puts, write_queue.queued_bytes) == (2, 900)
+    assert (write_queue.dropped_puts, write_queue.queued_bytes, write_queue.is_full) == (1, 1000, True)
     write_queue.mark_done(batch)
+    assert not write_queue.is_full
     assert write_queue.put(key(4), data(200), 0.0, must_replace=False)
 
 
-def test_a_payload_larger_than_the_whole_queue_is_refused() -> None:
+@pytest.mark.parametrize("size", [501, 1000, 1001, 50_000])
+def test_oversized_put_uploads_alone_and_outlasts_a_stream_of_small_ones(size: int) -> None:
     write_queue = make_queue(puts_bytes_max=1000)
-    assert not write_queue.put(key(1), data(1001), 0.0, must_replace=False)
-    assert len(write_queue) == 0
+    put(write_queue, 0)
+    earlier = take(write_queue)
+    put(write_queue, 1, size=size)
+    put(write_queue, *range(2, 50))
+    assert (take(write_queue), write_queue.queued_bytes) == ([], 1000 + size)
+    write_queue.mark_done(earlier)
+    oversized = take(write_queue)
+    assert (names(oversized), take(write_queue)) == ([(WriteKind.PUT, key(1))], [])
+    write_queue.mark_failed(oversized)
+    assert names(take(write_queue)) == [(WriteKind.PUT, key(41))]
+
+
+def test_second_oversized_put_is_refused_and_its_old_object_deleted() -> None:
+    write_queue = make_queue(puts_bytes_max=1000)
+    put(write_queue, 1, size=2000)
+    assert not write_queue.put(key(2), data(2000), 0.0, must_replace=True)
+    assert (names(take(write_queue)), write_queue.queued_bytes) == ([(WriteKind.REMOVE, key(2))], 2000)
 
 
 def test_dropped_overwrite_queues_delete() -> None:
-    write_queue = make_queue(puts_bytes_max=100)
+    write_queue = make_queue(puts_bytes_max=200)
     put(write_queue, 1, must_replace=True)
-    put(write_queue, 2)
+    put(write_queue, 2, 3)
     assert names(take(write_queue)) == [(WriteKind.REMOVE, key(1))]
 
 
@@ -223,7 +240,8 @@ def test_invariants_hold_after_random_operations(seed: int) -> None:
         image, encoder = rng.randrange(4), rng.randrange(2)
         match rng.randrange(7):
             case 0 | 1:
-                write_queue.put(key(image, encoder), data(rng.randrange(1, 400)), 0.0, must_replace=rng.random() < 0.5)
+                size = rng.randrange(1, rng.choice([400, 1500]))
+                write_queue.put(key(image, encoder), data(size), 0.0, must_replace=rng.random() < 0.5)
             case 2:
                 kind = rng.choice([WriteKind.REMOVE, WriteKind.REMOVE_IMAGE, WriteKind.REMOVE_ENCODER])
                 full_key = key(image, encoder)
