@@ -20,7 +20,7 @@ from ...node.peers.peers import WRITE_LIMIT_S
 from ...protocol.keys import FeatureKey
 from ..machines import virtual_time
 from ..world import InvariantViolation
-from .fleet import DISK_BYTES, Fleet, checked_network
+from .fleet import DISK_BYTES, Fleet, checked_network, draw_queue_bytes
 from .history import History, RecordedWrite
 from .history_faults import FAULTS, SMALL_TABLE, HistoryFaults
 from .injector import UNSYNCED_S
@@ -74,7 +74,9 @@ class HistoryChecker:
         devices = range(self._rng.randint(3, 5))
         # Wrong values have come from a slow link together with small tables, so most such links get them.
         self._overflows = seed % 3 == 2 or (seed % 7 == 1 and seed % 5 != 0)
-        limits: dict[str, Any] = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE} if self._overflows else {}
+        limits: dict[str, Any] = {"queue_bytes": draw_queue_bytes(seed)}
+        if self._overflows:
+            limits = {"queue_max": SMALL_QUEUE, "tombstones_max": SMALL_TABLE}
         memory_bytes = self._rng.choice([30_000, 2_000_000])
         encode_times_s = [0.05, *self._rng.choices([None, 0.001, 2.0], k=len(devices) - 1)]
         encoders = [None if time_s is None else NumberedEncoder(MODEL, time_s) for time_s in encode_times_s]

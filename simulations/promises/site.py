@@ -14,7 +14,7 @@ from ...node.tiers.disk.records import HEADER_BYTES
 from ...node.tiers.disk.slots import SEGMENT_BYTES_MIN, slot_bytes_for
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from ...protocol.payload import Payload
-from ..consistency.fleet import Fleet, checked_network
+from ..consistency.fleet import Fleet, checked_network, draw_queue_bytes
 from ..consistency.injector import Fault, FaultInjector, FaultKind
 from ..consistency.numbered import FRAME_SHAPE, frame_payload, numbered_key
 from ..machines.modeled import Description, SimulatedEncoder
@@ -77,6 +77,7 @@ class Site:
             has_cloud=rng.random() < 2 / 3,
             without_cloud=rng.sample(range(size), rng.choice([0, size - 2, size - 1])),
             disk_bytes={device: round(scales[device] * DISK_BYTES) for device in devices},
+            queue_bytes=draw_queue_bytes(seed),
             remembers_peers=True,
             memory_bytes=MEMORY_BYTES,
             encoder=self.encoders.__getitem__,
