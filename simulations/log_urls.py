@@ -16,6 +16,8 @@ PREFIX_CHARS_MAX = 60
 LISTED_PREFIXES_MAX = 3  # Scripts and pages are often busier than the images that were missed.
 SKIPPED_SHARE_MIN = 0.1
 """A smaller share of skipped URLs is only counted."""
+UNMATCHED_SHARE_MIN = 0.5
+"""The same for a user's own pattern, which is meant to leave out some."""
 _ORIGIN = re.compile(r"^https?://[^/]*", re.IGNORECASE)
 
 
@@ -38,6 +40,7 @@ class UrlFilter:
         self.skipped = 0
         self._pattern = compile_pattern(pattern) if pattern else None
         self._prefixes: Counter[str] = Counter()
+        self._extensions: set[str] = set()  # Of the admitted paths, so only those of images.
 
     def admit(self, url: str) -> bool:
         """Count a request, and return whether it is for an image."""
@@ -46,6 +49,8 @@ class UrlFilter:
             path = _ORIGIN.sub("", path) or "/"
         if self._pattern is None:
             is_image = has_image_extension(path)
+            if is_image:
+                self._extensions.add(path.rpartition(".")[2])
         else:
             is_image = bool(self._pattern.search(path) or self._pattern.search(url))
         if is_image:
@@ -63,7 +68,8 @@ class UrlFilter:
 
     @property
     def has_skipped_much(self) -> bool:
-        return self.skipped >= max(1, SKIPPED_SHARE_MIN * (self.admitted + self.skipped))
+        share_min = SKIPPED_SHARE_MIN if self._pattern is None else UNMATCHED_SHARE_MIN
+        return self.skipped >= max(1, share_min * (self.admitted + self.skipped))
 
     def describe_skipped(self) -> str:
         """Say why URLs were skipped, where they are, and how to include them. There must be at least one."""
@@ -73,10 +79,13 @@ class UrlFilter:
             reason = f"their URLs do not match --image-urls {shlex.quote(self._pattern.pattern)}"
             remedy = "widen the pattern"
         else:
-            # The prefix of the home page would match every URL.
-            example = next((prefix for prefix, _ in busiest if prefix != "/"), "/photos/")
             reason = "their URLs do not end in .jpg, .png or similar"
-            remedy = (
-                f"pass a pattern for all of your images, as in --image-urls {shlex.quote('^' + re.escape(example))}"
-            )
-        return escape_controls(f"{reason}. Busiest prefixes: {listed}. If any of those are images, {remedy}")
+            remedy = f"add them as in --image-urls {shlex.quote(self._suggest_pattern())}"
+        return escape_controls(f"{reason}. Busiest prefixes: {listed}. If any are images rather than pages, {remedy}")
+
+    def _suggest_pattern(self) -> str:
+        """Return a pattern for the busiest skipped prefix and for the images that already count."""
+        # The prefix of the home page would match every URL.
+        busiest = next((prefix for prefix, _ in self._prefixes.most_common(2) if prefix != "/"), "/photos/")
+        endings = [rf"\.{extension}$" for extension in sorted(self._extensions)]
+        return "|".join([f"^{re.escape(busiest)}", *endings])

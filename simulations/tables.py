@@ -261,7 +261,10 @@ class TableReader:
         indices = self._match_columns(row)
         missing = self.names[indices.index(-1)]
         available = ", ".join(" ".join(cell.split()) for cell in row if cell.strip())
-        raise InvalidValue(f"{self.path}: missing column {missing}; found {available[:200]}")
+        message = f"{self.path}: missing column {missing}; found {available[:200]}"
+        if missing == self.names[self.image_index]:
+            message += ". Name the images in a column called image, or log a web server's URLs as request_uri."
+        raise InvalidValue(message)
 
     def _read_csv_rows(self, reader: Any, header_line: int, indices: list[int]) -> Iterator[Row]:
         """Yield the cells at `indices` from each CSV row after the header.

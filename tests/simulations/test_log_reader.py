@@ -113,6 +113,11 @@ def test_only_a_host_yields_to_the_address(tmp_path, column, device):
     assert bool(log.addresses) == (device == "::1")
 
 
+def test_log_without_a_url_column_is_told_which_to_add(tmp_path):
+    with pytest.raises(InvalidValue, match="URLs as request_uri"):
+        read(tmp_path, '{"time": 1, "ip": "::1", "request": "GET /a.jpg HTTP/1.1", "status": 200}')
+
+
 def test_encoder_site_and_entry_size_still_count(tmp_path):
     rows = ["1,a,/a.jpg?s=1,200,90,m,north,700", "2,a,/a.jpg?s=2,200,90,n,north,800", "3,a,/a.jpg?s=3,200,90,m,south,"]
     log = read(tmp_path, "\n".join(["time,ip,url,status,bytes,model,site,entry_bytes", *rows]))

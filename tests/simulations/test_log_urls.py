@@ -34,7 +34,7 @@ def test_skipped_prefix_is_beside_the_verdict_with_a_flag_that_works(run, comman
     assert "leave out 4 of 5 requests" in caveat
     assert "/picture/ (3), / (1)" in caveat
     assert "it gave 1 of" in verdict
-    assert "it gave 3 of" in run(command, caveat.partition("as in ")[2])
+    assert "it gave 4 of" in run(command, caveat.partition("as in ")[2])
 
 
 def test_terminal_shows_the_prefix_in_its_first_paragraph(run, monkeypatch):
@@ -42,8 +42,11 @@ def test_terminal_shows_the_prefix_in_its_first_paragraph(run, monkeypatch):
     assert "/picture/" in run(COMMANDS[0]).partition("\n\n")[0]
 
 
-def test_policies_take_the_flag(run):
-    assert "leave out 2 of 5" in run("policies --policy lru --trace", "--image-urls /picture/")
+@pytest.mark.parametrize(("pattern", "skipped"), [("/picture/", 2), ("/picture/2", 4)])
+def test_own_pattern_is_questioned_only_if_it_skips_most_requests(run, pattern, skipped):
+    output = run("policies --policy lru --trace", f"--image-urls {pattern}")
+    assert f"skipped {skipped} of the log's lines" in output
+    assert ("widen the pattern" in output) == (skipped == 4)
 
 
 @pytest.mark.parametrize("command", [COMMANDS[0], "policies --trace"])
