@@ -14,7 +14,7 @@ from ...call_keys.bytecode import package_of
 _LIBRARIES: Final = frozenset({"bitsandbytes", "optimum", "quanto", "torchao"})
 _PACKED_CLASSES: Final = ("PackedParams", "CellParams")
 
-_first_engines: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_first_engines: Any = WeakIdKeyDictionary()
 
 
 def is_packed(value: Any) -> bool:
@@ -36,7 +36,7 @@ def track_engines(packed: object) -> tuple[str, str]:
 
 def track_layer_engines(layers: Iterable[nn.Module]) -> list[tuple[str, str]]:
     """Return the distinct results of `track_engines` for the packed weights in `layers`."""
-    engines = set()
+    engines: set[tuple[str, str]] = set()
     for layer in layers:
         values = list(dict.values(vars(layer)))
         if torch.ScriptObject in map(type, values):  # This loops in C, because a named model needs it for every call.

@@ -236,7 +236,7 @@ def _probe_script_class() -> bool:
         pass
 
     try:
-        Probe()  # type: ignore[no-untyped-call]
+        Probe()
     except _ProbeScripted:
         return True
     return type(Probe) is type  # Without its metaclass, TorchScript is turned off.
