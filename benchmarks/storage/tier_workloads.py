@@ -49,6 +49,11 @@ def playlist(room: int, rng: Generator) -> Requests:
     return np.tile(rng.permutation(size), 6), 2 * size
 
 
+def long_playlist(room: int, rng: Generator) -> Requests:
+    """Five passes over two disks, which a cluster could hold only by giving up every second copy."""
+    return np.tile(rng.permutation(2 * room), 5), 4 * room
+
+
 def playlist_with_one_offs(room: int, rng: Generator) -> Requests:
     return add_one_offs(rng, np.tile(np.arange(room * 12 // 10), 9), 0.1), 4 * room
 

@@ -67,7 +67,7 @@ WORKLOADS = (
     Workload("A nightly job, six power cuts", workloads.nightly_job, power_cuts=6),
     Workload("A catalog of five disks", workloads.large_catalog),
     Workload("A playlist", workloads.playlist),
-    Workload("A playlist, three unequal nodes", workloads.playlist, disks=(2, 3, 4)),
+    Workload("A long playlist, three unequal nodes", workloads.long_playlist, disks=(2, 3, 4)),
     Workload("A playlist with a tenth of new images", workloads.playlist_with_one_offs),
     Workload("Shuffled epochs", workloads.epochs),
     Workload("Shuffled epochs, three unequal nodes", workloads.epochs, disks=(2, 3, 4)),

@@ -317,7 +317,7 @@ def test_lru_switches_off_the_reserve_of_the_disk(start, tmp_path, policy):
     node = start("--data-dir", tmp_path / "data", "--memory", "1MiB", "--disk", "16MiB", "--eviction", policy)
     features = np.tile(LARGE, (12, 1))  # Memory holds none of these, and the disk about twelve.
     with SyncClient(node.url, encoder="mine", version="1") as cache:
-        for number in *6 * [0], *range(100, 116), *6 * [0], *range(200, 216):
+        for number in *4 * [0, 1], *range(100, 116), *4 * [0, 1], *range(200, 216):
             if cache.get(digest(number)) is None:
                 cache.put(digest(number), features, durable=True)
     assert (source_of(node, 0) is None) == (policy == "lru")

@@ -117,12 +117,12 @@ class HitReporter:
             return False
         disk = self._store.disk.tier
         fetched = self._store.hits.from_peers
-        keys = [image + encoder for image in images]
-        for key, is_on_disk in zip(keys, disk.contains_many(keys), strict=True):
+        for image in images:
+            key = image + encoder
             if key in fetched:
                 del fetched[key]
-            elif is_on_disk:
-                disk.touch(key)
+            else:
+                disk.apply_report(key)
         return self._is_filling or not self._store.disk_gate.is_readable
 
     @property

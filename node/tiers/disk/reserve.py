@@ -35,7 +35,9 @@ _BEAT_LRU = 32
 _LOST_TO_LRU = -32
 _REUSED_MISS = 4
 _LOOP_MISS = -1
-# A reserve that stops growing is gone after this many disks of evictions. At a fixed rate instead, a single night's job
+# One in 8,000 new keys is mistaken for a ghost, so a return earns room only within this many misses of another.
+RETURN_GAP_MAX = 256
+# A reserve that stops growing is gone within this many disks of evictions. At a fixed rate, a single night's job
 # would take all that a small catalog can earn.
 FADING_DISKS = 8
 
@@ -52,8 +54,9 @@ class Reserve:
         self.share = 0.0
         """The reserve's part of the room that indexed files and labels leave."""
         self.earned_share = 0.0
-        """The share after its latest growth."""
+        """The highest share since it was last zero."""
         self.is_enabled = is_enabled
+        self._misses_since_return = RETURN_GAP_MAX
         self._entries = entries
         self._capacity_bytes = max(1, capacity_bytes)
         # Each remembers as many evicted keys as the disk holds. One-off images cannot flush the first.
@@ -91,11 +94,11 @@ class Reserve:
             self.marks[row] &= _REUSES_MASK
             self.record_hit(row, int(last_used[row]), int(ticks[row]))
 
-    def record_miss(self, row: int, key: bytes, weight_bytes: int) -> bool:
+    def record_miss(self, row: int, key: bytes) -> bool:
         """Count the return of an evicted key as a reuse, and return whether it had been reused before that."""
+        self._misses_since_return += 1
         if self.reused_ghosts.take(key):
             self.marks[row] = 2
-            self._adjust(_REUSED_MISS, weight_bytes)
             return True
         if self._unread_ghosts.take(key):
             self.marks[row] = 1
@@ -132,14 +135,19 @@ class Reserve:
         if _estimate_lru_end(tick, oldest_use, taken) < ghost.last_used < oldest_use:
             self._adjust(_LOST_TO_LRU, ghost.weight_bytes)
 
+    def record_return(self, weight_bytes: int) -> None:
+        """Enlarge the reserve, because an entry that had been reused was missed outside a loop."""
+        if self._misses_since_return <= RETURN_GAP_MAX:
+            self._adjust(_REUSED_MISS, weight_bytes)
+        self._misses_since_return = 0
+
     def record_loop_miss(self, weight_bytes: int) -> None:
         """Shrink the reserve, because a loop turns any room into hits."""
         self._adjust(_LOOP_MISS, weight_bytes)
 
     def _adjust(self, step: float, weight_bytes: int) -> None:
         self.share = min(max(0.0, self.share + step * weight_bytes / self._capacity_bytes), SHARE_MAX)
-        if step > 0:
-            self.earned_share = self.share
+        self.earned_share = max(self.earned_share, self.share) if self.share else 0.0
 
 
 def _estimate_lru_end(tick: int, oldest_use: int, taken: float) -> float:

@@ -55,6 +55,7 @@ async def test_estimate_covers_the_cluster_and_its_replicas(disks, period):
     features = SimpleNamespace(shape=(257, 384), codec="int8", key=SimpleNamespace(encoder=encoder))
     message = await describe_retention(Cache(), features, 1, is_labeled=False)
     assert f"room for about {period} of frames" in message
+    assert "A popular catalog can halve that." in message
     assert "'dinov2-small?output=pooled'" in message
 
 

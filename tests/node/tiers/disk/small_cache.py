@@ -42,6 +42,9 @@ class Cache:
         self.order.admit(row)
         return False
 
+    def accepts_report(self, name):
+        return self.order.screen_report(self.table.find(name), self._tick)
+
     def keep(self, numbers, need):
         self.needs.update(dict.fromkeys(map(key, numbers), need))
 
