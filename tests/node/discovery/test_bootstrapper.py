@@ -138,7 +138,7 @@ def record_dials(harness, duration_s=0.0):
 
 
 @in_virtual_time
-async def test_redials_back_off_quietly_and_end_after_an_hour(caplog):
+async def test_redials_back_off_log_once_and_end_after_an_hour(caplog):
     caplog.set_level(logging.INFO)
     await asyncio.sleep(GIVE_UP_AFTER_S)
     harness = BootstrapHarness()
@@ -149,7 +149,7 @@ async def test_redials_back_off_quietly_and_end_after_an_hour(caplog):
         expected_s = min(module.REDIAL_INITIAL_S * 2**turn, module.REDIAL_MAX_S)
         assert later - earlier - module.REDIAL_INITIAL_S == pytest.approx(expected_s, rel=0.25)
     assert GIVE_UP_AFTER_S - 40 < dials[-1][0] - dials[0][0] < GIVE_UP_AFTER_S
-    assert caplog.text == ""
+    assert caplog.messages == ["no node at b:7441: nothing listens at b:7441"]
     await harness.pool.serve("b")
     harness.bootstrapper.add_candidate(make_candidate("b"))
     await asyncio.sleep(0.1)
