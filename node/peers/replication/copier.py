@@ -179,7 +179,7 @@ class Copier:
         if stored is None:
             return None
         if declined:
-            declined.difference_update(filter(terms.has_lost_replica, keys))
+            declined.difference_update(key for key in keys if terms.has_lost_replica(key))
         unwanted = stored.union(declined or ())
         return deque(key for key in keys if key not in unwanted)
 
