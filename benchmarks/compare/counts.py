@@ -27,7 +27,7 @@ RULES: dict[str, Noise | None] = {
     WRONG: Noise(),
     FAILED: Noise(),
     "encodes": Noise(1, 0.02),
-    "hits": Noise(5, 0.05),
+    "hits": Noise(10, 0.05),  # Two runs of `function` on 0.8.0 had 31 and 39 hits in memory.
     "MB sent": Noise(2, 0.1),
     "MB written": Noise(2, 0.1),
     "bucket requests": Noise(10, 0.1),
