@@ -168,6 +168,8 @@ def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
         return _make_size(value, value) if scalar_key == "height" else {scalar_key: value}
     if isinstance(value, list | tuple) and len(value) == 2:
         return _make_size(*value)
+    if isinstance(value, str | float):
+        raise InvalidValue(f"its image processor has a size of {value!a:.40}, expected an integer")
     return {name: side for name, side in dict(value or {}).items() if side is not None}
 
 
