@@ -136,7 +136,7 @@ class World:
         self._versions = ["1"] * self.devices
         self.site = Site(LINKS[scenario.uplink], CloudService(), self._bodies, scenario.seed, scenario.cloud_ms)
         has_reserve = scenario.policy != PLAIN_POLICY
-        # A full table would reserve 80 MB per disk. No run comes near this many entries, even with two encoder versions.
+        # A full table would reserve 80 MB per disk. No run comes near this many entries, even with two versions.
         entries_max = 2**16 + 4 * len(requests)
         self._disks = [
             ModeledDisk(scenario.disk_of(index), each, self._bodies, has_reserve=has_reserve, entries_max=entries_max)
