@@ -27,8 +27,8 @@ RULES: dict[str, Noise | None] = {
     WRONG: Noise(),
     FAILED: Noise(),
     "encodes": Noise(1, 0.02),
-    "hits": Noise(10, 0.05),  # Two runs of `function` on 0.8.0 had 31 and 39 hits in memory.
-    "MB sent": Noise(2, 0.1),
+    "hits": Noise(10, 0.05),  # `function` had 31 to 43 hits in memory on 0.8.0.
+    "MB sent": Noise(3, 0.1),  # `restart` sent 5.0 to 7.8 MB on 0.8.0.
     "MB written": Noise(2, 0.1),
     "bucket requests": Noise(10, 0.1),
     "missing replicas": Noise(2),
