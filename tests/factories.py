@@ -24,6 +24,7 @@ def new_store(
 ) -> TieredStore:
     """Return a store that knows of no clear and retains nothing. `options` are passed to `TieredStore`."""
     options.setdefault("retention", None)
+    options.setdefault("select_servable", lambda payloads: list(filter(is_servable, payloads)))
     return TieredStore(
         memory, is_servable=is_servable, is_servable_from_cloud=is_servable, finished_clear=lambda key: 0, **options
     )

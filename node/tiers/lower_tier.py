@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -27,6 +27,7 @@ READS_WAITING_MAX = 256
 _TierT = TypeVar("_TierT", bound="Tier", covariant=True)
 # Receives a payload and its read latency in seconds, and returns the payload to serve.
 Promote = Callable[["Payload", float], "Payload"]
+SelectServable = Callable[[Sequence["Payload"]], list["Payload"]]
 
 
 @dataclass(slots=True)
@@ -154,6 +155,16 @@ class LowerTier(Generic[_TierT]):
         self.counters.hits += 1
         self.counters.bytes_out += payload.nbytes
         return payload
+
+    def accept_many(self, found: Mapping[bytes, Bytes], select_servable: SelectServable) -> list[Payload]:
+        """Do what `accept` does for a batch. If an entry is corrupt, all are left to `get`."""
+        try:
+            servable = select_servable([payloads.parse(data, key) for key, data in found.items()])
+        except CorruptPayload:
+            return []
+        self.counters.hits += len(servable)
+        self.counters.bytes_out += sum(map(len, [payload.buffer for payload in servable]))
+        return servable
 
     def is_reading(self, key: bytes) -> bool:
         return key in self._reads

@@ -86,7 +86,7 @@ class ScanFilter:
         prefetch, by the node itself or by a caller that will retry.
         """
         memory = self._memory
-        nbytes = payload.nbytes
+        nbytes = len(payload.buffer)
         size = nbytes + memory.entry_bytes
         self._clock += size
         if self.rows < ROWS_MAX and self.rows * size < (ROWS_PER_ENTRY - 1) * memory.capacity_bytes:

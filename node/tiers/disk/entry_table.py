@@ -7,7 +7,7 @@ image digest and an interned encoder digest, so lookups and scans are exact and 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import count, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
@@ -83,7 +83,7 @@ class EntryTable:
         if (encoder_id := self._ids.get(key[DIGEST_BYTES:])) is None:
             return 0
         digest = key[:DIGEST_BYTES]
-        row = self._buckets[self._bucket_of(digest, encoder_id)]
+        row = self._buckets[(hash(digest) ^ encoder_id) % self._bucket_count]  # `_bucket_of`, inlined for every read.
         while row:
             at = row * DIGEST_BYTES
             if self._digests[at : at + DIGEST_BYTES] == digest and self._encoder_ids[row] == encoder_id:
@@ -159,6 +159,10 @@ class EntryTable:
         ):
             rows[wrong] = links.take(rows.take(wrong))
         return rows
+
+    def places_at(self, rows: Iterable[int]) -> list[tuple[int, int, int]]:
+        """Return `extents_at` as a list, which is faster for the few rows of a request."""
+        return [(self.segments[row], self._slots[row], self.data_bytes[row]) for row in rows]
 
     def extents_at(self, rows: Rows) -> Extents:
         columns = self.segments, self._slots, self.data_bytes

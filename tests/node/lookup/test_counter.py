@@ -8,7 +8,7 @@ from edgecache.node.lookup.counter import RequestCounter
 from edgecache.node.lookup.results import FoundFeatures
 from edgecache.protocol.features import Source
 
-from .helpers import FEATURES, PACKED_KEY, RESULT, SECRET
+from .helpers import FEATURES, MODEL, PACKED_KEY, RESULT, SECRET, entry
 
 
 @pytest.mark.parametrize(
@@ -46,3 +46,12 @@ def test_request_counts_as_one_hit_or_one_miss(payload, source, follows_miss, co
     found = None if payload is None else FoundFeatures(payload, source, "node")
     RequestCounter(stats, observer).record(PACKED_KEY, FEATURES.key.encoder, found, 2.0, follows_miss=follows_miss)
     assert ((stats.requests, sum(stats.hits.values()), stats.misses), observer.mock_calls) == (counts, events)
+
+
+def test_batch_counts_its_hits_by_source_without_the_repeats():
+    stats, observer = Stats(), Mock(select_repeats=lambda keys: {keys[0]})
+    sources = Source.DISK, Source.DISK, Source.PEER, Source.DISK
+    hits = [FoundFeatures(entry(bytes([number]) * 32, MODEL), source, "node") for number, source in enumerate(sources)]
+    RequestCounter(stats, observer).record_hits(hits)
+    assert (stats.requests, stats.hits[Source.DISK], stats.hits[Source.PEER]) == (3, 2, 1)
+    assert [len(each.args[2]) for each in observer.on_hit.call_args_list] == [2, 1]

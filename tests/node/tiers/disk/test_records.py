@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from edgecache.node.tiers.disk.records import ERASED_HEADER, HEADER_BYTES, Header, pack_header, read_data, read_header
+from edgecache.node.tiers.disk.records import ERASED_HEADER, HEADER_BYTES, pack_header, read_data
 
 from tests.tables import for_each
 
@@ -18,9 +18,6 @@ def record() -> bytes:
 
 
 def test_record_round_trip() -> None:
-    header = read_header(record())
-    assert header is not None
-    assert (header.key, header.sequence, header.data_bytes) == (KEY, 7, len(DATA))
     assert bytes(read_data(record(), KEY, 7) or b"") == DATA
 
 
@@ -42,5 +39,5 @@ def test_a_record_of_another_key_or_an_older_one_is_not_returned() -> None:
 
 
 def test_an_erased_slot_holds_nothing() -> None:
-    assert read_header(ERASED_HEADER) is None
-    assert isinstance(read_header(record()), Header)
+    assert read_data(ERASED_HEADER + DATA, KEY, 7) is None
+    assert read_data(ERASED_HEADER, bytes(64), 0) is None
