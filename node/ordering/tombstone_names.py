@@ -24,7 +24,7 @@ class NameKind(Enum):
     ENCODER = auto()
     """Every version of an encoder. The name comes from `clear_name`."""
     OUTDATED_VERSION = auto()
-    """The objects of an invalidated version, in the outbox. The name is `OUTDATED_PREFIX` and the encoder's digest."""
+    """The objects of refused weights, in the outbox. The name is `OUTDATED_PREFIX` and the encoder's digest."""
 
 
 def kind_of(name: bytes) -> NameKind:
