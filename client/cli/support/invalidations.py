@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
 from ....common.escaping import echo, escape_controls
-from ....protocol.api import INVALIDATION_WARNINGS
 from ....protocol.commands import format_command
+from ....protocol.http import INVALIDATION_WARNINGS
 from ....protocol.keys import without_fingerprint
 from .remedies import reword
 from .terminal import say

@@ -6,7 +6,7 @@ from edgecache.node.peers.reachability import Reachability
 
 
 def test_user_is_told_about_absent_and_outdated_members():
-    roster = Mock(known=Mock(absent=lambda: {"1": "attic", "2": "cellar"}))
+    roster = Mock(known=Mock(absent=lambda: {"1": "attic", "2": "cellar"}), inbound_checker=Mock(cause=None))
     roster.membership.refused.return_value, roster.membership.in_ring.return_value = {"2": "cellar"}, []
     persistence = Mock(storage_error=None, has_hidden_entries=False)
     reachability = Reachability("me", Mock(), roster, persistence, float, is_cloud=False)
