@@ -6,6 +6,9 @@ from typing import Final
 
 from ..compat import StrEnum
 
+INVALIDATION_WARNINGS = ("other_fingerprints", "unenforced_by", "switched", "unanswered")
+"""The fields of `api.InvalidationResult` that make its `detail` a warning."""
+
 
 class ProblemCode(StrEnum):
     """Why a node refused a request. `docs/http.md` explains each code."""

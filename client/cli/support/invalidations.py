@@ -8,8 +8,8 @@ from typing import IO, Any
 
 from ....common.escaping import echo, escape_controls
 from ....protocol.commands import format_command
-from ....protocol.http import INVALIDATION_WARNINGS
 from ....protocol.keys import without_fingerprint
+from ....protocol.problems import INVALIDATION_WARNINGS
 from .remedies import reword
 from .terminal import say
 
