@@ -172,7 +172,7 @@ async def test_promoted_fine_tune_replaces_the_other() -> None:
             await node.lookup.get(key, b"image")
         third = cluster.nodes[2]
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
-        await third.invalidator.invalidate("modelled", keys[1].encoder.version_with(8))
+        await third.invalidator.invalidate("modelled", keys[1].encoder.version_with(8), immediately=True)
         assert [await third.lookup.get(key) is not None for key in keys] == [False, True]
 
 
