@@ -157,7 +157,7 @@ class LowerTier(Generic[_TierT]):
         return payload
 
     def accept_many(self, found: Mapping[bytes, Bytes], select_servable: SelectServable) -> list[Payload]:
-        """Do what `accept` does for a batch. If an entry is corrupt, all are left to `get`."""
+        """Parse and count a batch, and return its servable payloads. Return none if any payload is corrupt."""
         try:
             servable = select_servable([payloads.parse(data, key) for key, data in found.items()])
         except CorruptPayload:

@@ -63,7 +63,7 @@ class WeightHistory:
         return dict(records)
 
     def survey_flags(self, encoder: bytes) -> int:
-        """Return the flags of `HasResult` that describe the past of the encoder with this digest."""
+        """Return the `HasResult` flag for weights that were replaced, replaced others, or may be loading again."""
         for record in self._since_start.values():
             if encoder == record.predecessor:
                 return PREDECESSOR
