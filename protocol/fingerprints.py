@@ -1,4 +1,6 @@
-"""Compact key sets: 32-bit fingerprints and their Elias-Fano encoding.
+"""Compact key sets: 32-bit key hashes and their Elias-Fano encoding.
+
+The code calls a key hash a `fingerprint`, as filters do. It is unrelated to the fingerprint of a model's weights.
 
 **Fixed-size fingerprints.** An update costs 4 bytes per added or removed key, so a peer that has fetched the set once
 can keep it current however large it grows. A Bloom filter does not support removal, and a cuckoo filter's fingerprints

@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import edgecache
+from edgecache.client.defaults import DefaultTimeout
 
 PAGE = Path(__file__).parents[1] / "docs/api.md"
 
@@ -195,7 +196,8 @@ def _signature(name: str, node: ast.FunctionDef | ast.AsyncFunctionDef, owner: o
         for index, default in enumerate(defaults):
             if isinstance(default, ast.Name | ast.Attribute):
                 value = eval(ast.unparse(default), constants)  # noqa: S307
-                defaults[index] = ast.Constant(value if isinstance(value, str | int | float) else ...)
+                if not isinstance(value, DefaultTimeout):  # Passing the same number would have another effect.
+                    defaults[index] = ast.Constant(value if isinstance(value, str | int | float) else ...)
     parameters = [word for word in ast.unparse(node.args).split(", ") if word not in ("self", "cls")]
     start = f"await {name}(" if isinstance(node, ast.AsyncFunctionDef) else f"{name}("
     lines = [start]

@@ -22,9 +22,7 @@ SHADOW_ENTRIES = 1024
 DECAY_PER_TURNOVER = 0.9
 
 # Another expert must beat the forecast's hits by this factor. Switching is costly because the cache contents adapt
-# slowly. With a decay of 0.8, the mean hit ratio on four traces at three sizes is 0.4354 for 1, 0.4368 for 1.03, 0.4376
-# for 1.08 and 0.4390 for 1.15. A factor of 1.08 with a decay of 0.9 also gives 0.4390, and was the best of these on a
-# fifth trace tested afterward.
+# slowly. Between 1.03 and 1.15, the mean hit ratio on four traces at three sizes changes by about 0.002.
 SWITCH_RATIO = 1.08
 
 # Access rates are multiplied by this after a scene change. On the CloudPhysics trace with room for 10% of its keys,

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 SETTLE_S = 120.0
 START_S = 15.0
 SMALL_HINTS = 16
-FULL_SIZE_EVERY = 25  # These seeds keep the real table of hints, and take much longer.
+FULL_SIZE_EVERY = 25  # These seeds keep the real table of dirty keys, and take much longer.
 BATCHES = 136  # More than `REPLICATIONS_MAX`.
 CHANGED_KEYS = 8
 PAGES_MIN = 4

@@ -95,7 +95,7 @@ def _explain_old_weights(name: str, version: str, weights: OldWeights) -> str:
     )
     if weights.unanswered:
         summary += f" {format_names(weights.unanswered)} did not respond, and may run {format_names(others, ' or ')}."
-    lines = [summary, "To delete the entries of one fingerprint, also from every site's bucket:"]
+    lines = [summary, "To delete the entries of one fingerprint, also from the bucket that other sites may share:"]
     lines += [f"  {format_command('clear', name, '--version', each)}" for each in others]
     lines.append("To keep only one, and to refuse the others and delete them in the same way:")
     lines += [f"  {format_command('invalidate', name, '--version', each)}" for each in running]

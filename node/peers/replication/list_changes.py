@@ -1,7 +1,7 @@
 """Narrows a repair down to what has changed in the key lists since they were compared. This module does no I/O.
 
 On one ring, a replica can come to lack a key in only two ways: this node lists a new key, or the replica unlists one.
-Both are recorded here as hints. If they do not fit, every key is compared instead, so a lost hint only delays a repair.
+Both are recorded here as *dirty keys*. If they do not fit, every key is compared instead, which only delays a repair.
 """
 
 from __future__ import annotations

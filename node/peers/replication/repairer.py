@@ -1,7 +1,8 @@
 """Anti-entropy: compares this node's keys with the members' key lists, and sends each replica what it lacks.
 
-A *gap* is a key that this node holds and that one of its replicas does not list. Its cause does not matter. The first
-holder on the ring closes it, and the others take over if it persists. `list_changes.py` chooses the keys to compare.
+A *missing replica*, or `gap` in the code, is a key that this node holds and that one of its replicas does not list.
+Its cause does not matter. The first holder on the ring sends the entry, and the others take over if it stays missing.
+`list_changes.py` chooses the keys to compare.
 
 A pass only queues the gaps, so it never waits for a transfer. A member with more gaps than its part of the queue
 holds gets a scan of its own, which advances at that member's pace.
@@ -214,7 +215,7 @@ class Repairer:
             await asyncio.sleep(0)
 
     def _select_keys(self) -> Iterator[tuple[list[bytes], bool]]:
-        """Yield the keys of this pass in small batches, each with whether it consists of hints."""
+        """Yield the keys of this pass in small batches, each with whether it consists of dirty keys."""
         hinted = self._changes.take_keys()
         for keys in in_batches(list(hinted)):
             yield keys, True
