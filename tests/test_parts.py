@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[1]
 PYTEST = forks.ForkServer("pytest")
 PLAIN = "def test_plain(): pass\n"
 FILES = {
-    "pytest.ini": "[pytest]\naddopts = -m 'not soak'\ntestpaths = tests\nmarkers =\n smoke\n soak\n",
+    "pytest.ini": "[pytest]\naddopts = -m 'not soak'\ntestpaths = tests\nmarkers =\n slow\n smoke\n soak\n",
     "tests/conftest.py": """
 from parts import choose_part
 def pytest_addoption(parser):
@@ -58,6 +58,12 @@ def test_each_test_is_in_one_part(project):
     assert collect(project) == first | rest
 
 
+def test_slow_marker_moves_one_test_of_a_file_to_the_rest(project):
+    (project / "tests/node/test_unit.py").write_text(f"import pytest\n{PLAIN}@pytest.mark.slow\ndef test_long(): pass")
+    assert collect(project, "--part=first") == {UNIT, "test_seeds.py::test_seed[1]"}
+    assert collect(project, "--part=rest") == {SLOW, "test_seeds.py::test_seed[2]", "test_unit.py::test_long"}
+
+
 @pytest.mark.parametrize(("part", "file"), [("first", "system/test_slow.py"), ("rest", "node/conftest.py")])
 def test_files_of_the_other_part_are_not_imported(project, part, file):
     (project / "tests" / file).write_text("raise ImportError")
@@ -69,7 +75,8 @@ def test_own_selection_picks_from_all_tests(project, selection):
     assert SLOW in collect(project, "--part=first", *selection)
 
 
-def test_marker_that_the_first_part_would_miss_is_refused(project):
-    (project / "tests/system/test_slow.py").write_text("import pytest\n@getattr(pytest.mark, 'smoke')\n" + PLAIN)
+@pytest.mark.parametrize(("part", "folder", "marker"), [("rest", "system", "smoke"), ("first", "node", "slow")])
+def test_marker_that_the_other_part_would_miss_is_refused(project, part, folder, marker):
+    (project / f"tests/{folder}/test_new.py").write_text(f"import pytest\n@getattr(pytest.mark, '{marker}')\n{PLAIN}")
     with pytest.raises(AssertionError, match="not in a helper"):
-        collect(project, "--part=rest")
+        collect(project, f"--part={part}")

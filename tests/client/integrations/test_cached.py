@@ -18,6 +18,7 @@ from torch import nn
 from tests.client.integrations.fake_client import FakeClient, settled
 from tests.client.integrations.tiny_vlms import WORDS, SyntheticImage, image_inputs, list_kinds, model_inputs, tiny
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.time_limits import TIME_FACTOR
 
 CAT, DOG, CAR = SyntheticImage(1), SyntheticImage(2, crops=5), SyntheticImage(3)
 
@@ -232,11 +233,12 @@ def test_slow_node_times_out_relative_to_encoding_time() -> None:
     model = ObservedModel(edgecache.cached(tiny("llava"), client=client))
     model.generate_logits(model_inputs(model.model, [CAT]))
     prompt = model_inputs(model.model, [DOG])
-    client.response_s, model.runs = 5.0, 0
+    client.response_s = 5.0 * TIME_FACTOR
+    model.runs = 0
     started = time.monotonic()
     with torch.no_grad():
         model.model(**prompt)
-    assert time.monotonic() - started < 4
+    assert time.monotonic() - started < 4 * TIME_FACTOR
     assert edgecache.cache_info(model.model).misses == 2
     client.response_s = 0.0
 

@@ -23,6 +23,8 @@ from edgecache.protocol.fences import WriteClock
 from edgecache.protocol.keys import digest_of
 from yarl import URL
 
+from tests.time_limits import TIME_FACTOR
+
 PHOTO = b"\xff\xd8\xff a photograph"
 DIGEST = digest_of(PHOTO)
 ENCODER_ARGS: Any = {"encoder": "mine", "version": "1"}
@@ -107,7 +109,7 @@ async def within(seconds: float, call: Awaitable[Any]) -> Any:
     except EdgeCacheError as error:
         return error
     finally:
-        assert time.monotonic() - started_at < seconds + 0.5
+        assert time.monotonic() - started_at < seconds + 0.5 * TIME_FACTOR
 
 
 async def test_hung_membership_refresh_does_not_delay_the_result() -> None:

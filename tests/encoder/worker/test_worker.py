@@ -11,7 +11,6 @@ import io
 import os
 import signal
 import sys
-import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
@@ -138,9 +137,8 @@ async def test_bundled_encoder_encodes_photograph(monkeypatch: pytest.MonkeyPatc
     encoder = EncoderWorker("edgecache/tiny", threads=1)
     try:
         assert encoder.known is not None
-        before = time.perf_counter()
         await encoder.start()
-        assert time.perf_counter() - before < 0.1
+        assert encoder.process_id is None  # The model loads in the background.
         first, error, second = await asyncio.gather(
             encoder.encode(file.getvalue()),
             encoder.encode(b"junk"),
@@ -276,10 +274,8 @@ async def test_repeated_failures_back_off(monkeypatch: pytest.MonkeyPatch) -> No
             await encoder.encode(b"image")
         with pytest.raises(EncoderUnavailable, match="factory failed"):
             await encoder.describe()
-        before = time.perf_counter()
         with pytest.raises(EncoderUnavailable, match="factory failed") as failed:
-            await encoder.encode(b"image")
-        assert time.perf_counter() - before < 0.1
+            encoder.encode(b"image").send(None)  # It fails before it would wait for anything.
         assert failed.value.retry_after_s >= 0.6
         assert Path("failures").stat().st_size == 2  # noqa: ASYNC240
     finally:
