@@ -17,6 +17,8 @@ SLOW_PATHS = (
     # The tools for tuning a model
     "tests/encoder/experimental",
     "tests/encoder/shortcuts",
+    "tests/encoder/test_runtimes.py",
+    "tests/encoder/test_weights.py",
     "tests/encoder/workbench",
 )
 

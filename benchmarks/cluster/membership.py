@@ -3,7 +3,7 @@
     python -m benchmarks.cluster.membership [FIGURE ...] [--seeds N] [--nodes 5 50 200]
 
 Real nodes run on the simulated network (`edgecache.simulations`), so the same seeds give the same results on every
-machine, except for CPU time. Each result is the worst over its seeds.
+machine, except for CPU time. Times are the median and the worst over the seeds.
 """
 
 from __future__ import annotations
@@ -40,12 +40,14 @@ async def _death(size: int, seed: int, inject_fault: Callable[[Cluster], None] |
     async with _cluster(size, seed) as cluster:
         await asyncio.sleep(30.0 + seed * 0.137)
         others = range(1, size)
+        assert not any(_knows_dead(cluster, node, 0) for node in others), "the node was dropped before its failure"
         if inject_fault is None:
             await cluster.crash(0)
         else:
             inject_fault(cluster)
         first = await cluster.wait_until(lambda: any(_knows_dead(cluster, node, 0) for node in others))
         rest = await cluster.wait_until(lambda: all(_knows_dead(cluster, node, 0) for node in others))
+        assert all(cluster.nodes[node].membership.size == size - 1 for node in others), "a healthy node was dropped"
         return first, first + rest
 
 

@@ -26,9 +26,14 @@ def main() -> None:
     on_ring = by_modulo = 0
     for number in range(KEYS):
         key = sha256(b"%d" % number).digest()
-        on_ring += len(set(after.holders(key)) - set(before.holders(key)))
+        replicas = set(after.holders(key))
+        added = replicas - set(before.holders(key))
+        assert len(replicas) == REPLICAS, "a key lost a copy"
+        assert added <= {f"device-{DEVICES}"}, "a copy moved between old devices"
+        on_ring += len(added)
         by_modulo += len(place_by_modulo(key, DEVICES + 1) - place_by_modulo(key, DEVICES))
     copies = KEYS * REPLICAS
+    assert on_ring >= 0.8 * copies / (DEVICES + 1), "the new device did not get its share"
     print(f"Copies that move: {on_ring / copies:.0%} on the ring, {by_modulo / copies:.0%} with a hash modulo n")
 
 

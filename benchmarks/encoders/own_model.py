@@ -11,8 +11,6 @@ import argparse
 import os
 import re
 import tempfile
-import time
-from collections import defaultdict
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,6 +21,7 @@ from edgecache.encoder.load import load
 from edgecache.protocol.pooling import normalize
 
 from benchmarks.encoders.miss import PHOTOS, TRANSFORMERS, load_baselines, make_jpegs, read_cpu_s, request_miss
+from benchmarks.support.checks import check_features, run_in_turns
 from benchmarks.support.report import compute_speedup
 from tests.system.nodes import Nodes, until
 
@@ -49,15 +48,8 @@ def compare_runtimes(model, encoder, files):
     source = SimpleNamespace(name=model.name.replace("/", "--"), repository=model.name, commit=model.version)
     preprocess, baselines = load_baselines(source, with_openvino=False)
     towers = {INT8: lambda pixels: encoder.run_tower(pixels[0]), **baselines}
-    times_ms = defaultdict(list)
-    outputs = defaultdict(list)
-    for tower in towers.values():
-        tower(preprocess(files[0]))  # Warm up.
-    for pixels in map(preprocess, files):
-        for name, tower in towers.items():
-            started = time.process_time()
-            outputs[name].append(tower(pixels))
-            times_ms[name].append(1000 * (time.process_time() - started))
+    times_ms, outputs = run_in_turns(towers, list(map(preprocess, files)))
+    check_features(np.stack(outputs[INT8]), np.stack(outputs[TRANSFORMERS]))
     print(f"{encoder.runtime}\n\n| {model.name} | CPU time | Factor | Mean token cosine | Worst token |")
     print("|---|--:|--:|--:|--:|")
     exact = normalize(np.stack(outputs[TRANSFORMERS]))

@@ -229,7 +229,10 @@ def measure_idle(channel: Channel, options: argparse.Namespace) -> Rows:
         time.sleep(SETTLE_S)
         nbytes = lab.sent_bytes()
         time.sleep(IDLE_S)
-        return [[f"{(lab.sent_bytes() - nbytes) * 86_400 / IDLE_S / 1e6:.0f} MB"]]
+        idle_bytes = lab.sent_bytes() - nbytes
+        assert idle_bytes > 0, "the gossip did not cross the link"
+        assert lab.has_converged(), "the nodes lost each other"
+        return [[f"{idle_bytes * 86_400 / IDLE_S / 1e6:.0f} MB"]]
 
 
 JOBS = {

@@ -24,6 +24,7 @@ from pathlib import Path
 import numpy as np
 from edgecache import SyncClient
 from edgecache.client.errors import InconclusiveMiss
+from edgecache.protocol.quantization import quantize
 from numpy.typing import NDArray
 
 from benchmarks.support import stall_probe
@@ -33,6 +34,7 @@ ENCODER = "bench"
 BATCH = 1000
 READS = 2000
 QUERIES = 10
+ERASURE_SAMPLE = 50
 WRITE_BEHIND_S = 3.0
 TIMEOUT_S = 600.0
 PROGRESS_ENTRIES = 100_000
@@ -166,12 +168,26 @@ class Run:
         self.record("Near-duplicates found", f"{found} of {len(originals)}")
         self.record_stall("searching")
 
+    def count_unerased(self) -> int:
+        """Return how many of a sample of the embeddings are still in the node's files."""
+        codes = [quantize(embedding(number))[0].tobytes() for number in self.sample[:ERASURE_SAMPLE]]
+        found = set()
+        for path in (self.directory / "data").rglob("*"):
+            with suppress(FileNotFoundError):
+                contents = path.read_bytes() if path.is_file() else b""
+                found.update(each for each in codes if each in contents)
+        return len(found)
+
     def invalidate(self, cache: SyncClient) -> None:
+        assert cache.stats()["tiers"]["disk"]["items"] >= self.entries, "entries were lost before the invalidation"
+        assert self.count_unerased() == min(self.entries, ERASURE_SAMPLE), "the files lack some features"
         started = time.monotonic()
         cache.invalidate(ENCODER, "next")
         self.record("`invalidate` returns", f"{1e3 * (time.monotonic() - started):.0f} ms")
         next(_ for _ in polls() if not cache.stats()["tiers"]["disk"]["items"])
         self.record("Its sweep ends", f"{time.monotonic() - started:.1f} s")
+        next(_ for _ in polls() if not self.count_unerased())  # An entry leaves the index before its bytes are zeroed.
+        self.record("Its features are gone from the files", f"{time.monotonic() - started:.1f} s")
         self.record_stall("invalidating")
 
 

@@ -7,7 +7,8 @@ The workloads (`tier_workloads.py`) run on real nodes in virtual time, whose dis
 entries. Memory is a quarter of the mean disk. To compare two releases, run this with each of them installed.
 
 For a trace, a lone node is compared with single caches. It has the sizes of `promotion.py`. Most entries in memory
-are on disk too, so its capacity is the number of distinct entries that it holds at the end.
+are on disk too, so its capacity is the number of distinct entries that it holds at the end. That does not charge the
+node for its duplicates, so another LRU gets the room of both tiers.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.node.tiers.tiered_store import always_awaited
 from edgecache.protocol import payload as payloads
+from edgecache.protocol.features import Source
 from edgecache.protocol.keys import FeatureKey
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import numbered_key
@@ -43,7 +45,7 @@ from . import tier_workloads as workloads
 from .promotion import DISK_MEMORIES, ENTRY_BYTES, MEMORY_SHARE, replay
 
 POLICY = "predictive-lru-k"
-HEADINGS = "Trace", "Entries", "Memory and disk", "LRU", "Predictive LRU-K alone"
+HEADINGS = "Trace", "Entries", "Memory and disk", "LRU", "Predictive LRU-K alone", "LRU in both tiers' room"
 
 ENTRY = payloads.encode(np.random.default_rng(0).standard_normal((10, 768), np.float32), numbered_key(0))
 DISK_OVERHEAD = 1.06  # For the saved state, and the ends of the segments.
@@ -143,8 +145,8 @@ def tabulate_workloads(words: list[str], room: int, seeds: int) -> Table:
     return Table("Hit ratios without one-off images", ("Workload", "Mean", "Range", "Written"), rows)
 
 
-async def measure_node(images: list[int]) -> tuple[int, int]:
-    """Return the hits of both tiers, and their capacity in entries."""
+async def measure_node(images: list[int]) -> tuple[int, int, int]:
+    """Return the hits of both tiers, the distinct entries that they hold, and their copies including duplicates."""
     distinct = set(images)
     memory_bytes = int(MEMORY_SHARE * len(distinct)) * ENTRY_BYTES
     policy = POLICIES[POLICY](memory_bytes)
@@ -152,7 +154,12 @@ async def measure_node(images: list[int]) -> tuple[int, int]:
         disk = await open_store(MemoryDirectory(), DISK_MEMORIES * memory_bytes)
         node = await cluster.start(encoder=None, disk=disk, memory_bytes=memory_bytes, policy=policy)
         hits = await replay(node, images)
-        return hits.total(), sum(numbered_key(image).packed in node.store for image in distinct)
+        assert set(hits) == {Source.MEMORY, Source.DISK}, f"the hits came from {dict(hits)}"
+        assert hits.total() <= len(images) - len(distinct), "an image hit at its first request"
+        keys = [numbered_key(image).packed for image in distinct]
+        entries = sum(key in node.store for key in keys)
+        assert entries < len(keys), "nothing was evicted"
+        return hits.total(), entries, len(node.store.memory) + sum(map(node.store.is_on_disk, keys))
 
 
 def tabulate_traces(paths: list[Path], requests: int) -> Table:
@@ -160,10 +167,11 @@ def tabulate_traces(paths: list[Path], requests: int) -> Table:
     ratios = []
     for whole in map(traces.read, paths):
         trace = replace(whole, keys=whole.keys[:requests], sizes=[1] * len(whole.sizes))
-        node_hits, capacity = run(measure_node(trace.keys))
+        node_hits, capacity, copies = run(measure_node(trace.keys))
         lru_hits, _ = policies.replay(trace, "lru", capacity)
         policy_hits, _ = policies.replay(trace, POLICY, capacity)
-        ratios.append(np.array([node_hits, lru_hits, policy_hits]) / len(trace.keys))
+        larger_lru_hits, _ = policies.replay(trace, "lru", copies)
+        ratios.append(np.array([node_hits, lru_hits, policy_hits, larger_lru_hits]) / len(trace.keys))
         rows.append([trace.name, f"{capacity:,}", *(f"{ratio:.3f}" for ratio in ratios[-1])])
         print(*rows[-1], file=sys.stderr)
     rows.append(["Mean", "", *(f"{ratio:.3f}" for ratio in np.mean(ratios, axis=0))])

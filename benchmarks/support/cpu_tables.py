@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from importlib.metadata import version
@@ -28,8 +29,9 @@ def publish(writer: str, title: str, figures: Column, packages: Sequence[str], *
     column = {
         **figures,
         "Kernel and release": f"`{choose_kernel()}`, {name_release()} on {time.strftime('%Y-%m-%d', time.gmtime())}",
-        "Libraries": ", ".join(f"{name} {version(name)}" for name in packages),
     }
+    if packages:
+        column["Libraries"] = ", ".join(f"{name} {version(name)}" for name in packages)
     machine = name_machine(report.processor(), choose_kernel(), cpu_count())
     print(report.Table(title, ["", machine], list(column.items())).markdown())
     if is_written:
@@ -40,12 +42,15 @@ def publish(writer: str, title: str, figures: Column, packages: Sequence[str], *
 def name_machine(processor: str, kernel: str, cores: int) -> str:
     """Include the instruction set, because virtual machines give several generations of a CPU the same name."""
     model = " ".join(re.sub(r"\((R|TM)\)|\b(Processor|CPU)\b|@", "", processor).split())
-    return f"{model}, {cores} × {kernel.removesuffix('-amd').upper()}"
+    return f"{model} with {kernel.removesuffix('-amd').upper()}, {cores} cores"
 
 
 def name_release() -> str:
-    has_later_changes = "\n## Unreleased\n" in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    return f"{__version__}+" if has_later_changes else __version__
+    """Return the version, or the commit if the code has changed since that release."""
+    if "\n## Unreleased\n" not in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"):
+        return __version__
+    commit = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], cwd=ROOT, text=True)
+    return f"commit {commit.strip()}"
 
 
 def read_columns(path: Path, writer: str) -> dict[str, Column]:
