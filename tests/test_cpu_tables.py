@@ -33,9 +33,7 @@ def test_rows_that_a_run_lacks_stay_in_place(page):
 
 
 def test_machines_of_one_name_differ_by_instruction_set_and_cores():
-    assert (
-        name_machine("AMD EPYC", "avx2-amd", 2) == name_machine("AMD EPYC", "avx2", 2)
-    )
+    assert name_machine("AMD EPYC", "avx2-amd", 2) == name_machine("AMD EPYC", "avx2", 2)
     assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC with AVX512-VNNI, 4 cores"
 
 

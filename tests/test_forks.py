@@ -41,6 +41,7 @@ def test_fork_has_the_import_path_of_a_new_interpreter(flags):
     assert subprocess.check_output([forks.EDGECACHE.python, *arguments]) == fresh
 
 
+@pytest.mark.slow
 def test_fork_has_the_priority_of_its_caller():
     arguments = ["-c", "import os; print(os.nice(0))"]
     fresh = subprocess.check_output(["nice", sys.executable, *arguments])

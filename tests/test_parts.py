@@ -50,6 +50,7 @@ def collect(project, *arguments):
     return {line.rpartition("/")[2] for line in done.stdout.splitlines() if "::" in line}
 
 
+@pytest.mark.slow
 def test_each_test_is_in_one_part(project):
     first = collect(project, "--part=first")
     rest = collect(project, "--part=rest")
@@ -70,6 +71,7 @@ def test_files_of_the_other_part_are_not_imported(project, part, file):
     assert len(collect(project, f"--part={part}")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("selection", [["tests/system"], ["-k", "slow"], ["-m", "not smoke"], ["--last-failed"]])
 def test_own_selection_picks_from_all_tests(project, selection):
     assert SLOW in collect(project, "--part=first", *selection)

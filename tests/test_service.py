@@ -108,6 +108,7 @@ def test_failed_step_is_named_and_restores_the_environment(service):
     assert not service.BACKUP.exists()
 
 
+@pytest.mark.slow
 def test_key_address_and_misspellings_are_found_in_the_settings(service, monkeypatch):
     monkeypatch.setenv("EDGECACHE_MEMROY", "1GiB")
     create_key_file(service.KEY_FILE)

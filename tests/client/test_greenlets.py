@@ -43,6 +43,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parent", ["cold", "warm"])
 async def test_concurrent_requests_of_a_preloaded_worker_hit(parent, node, serve, tmp_path):
     (tmp_path / "worker.py").write_text(WORKER)

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PHOTO = Path(__file__).parents[2] / "docs" / "photos" / "coffee.jpg"
 PROGRAM = """
 import asyncio, pathlib, sys
@@ -54,6 +56,7 @@ report("native")
 """
 
 
+@pytest.mark.slow
 async def test_program_imports_the_kernels_only_for_the_native_runtime(cluster, serve):
     server = await serve(await cluster.start("a"))
     environment = os.environ | {"EDGECACHE_URL": str(server.make_url("/"))}

@@ -111,6 +111,7 @@ async def caller(request, url, transport, method, namespace, monkeypatch):
         await caller.call("close")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
 async def test_hit_uses_only_the_fastest_transport(caller, transport) -> None:
     digest = await caller.store()
@@ -129,6 +130,7 @@ async def test_miss_queries_each_transport_once(caller, transport) -> None:
     assert caller.round_trips == caller.undecided_miss(transport)
 
 
+@pytest.mark.slow
 async def test_fidelity_options_exclude_lossy_entries(caller, transport) -> None:
     lossy, lossless = await caller.store(), await caller.store(exact=True)
     for options in ({"exact": True}, {"min_fidelity": 0.99999999}):
@@ -152,6 +154,7 @@ async def test_reuse_follows_a_link_only_after_a_miss(caller, transport) -> None
     assert caller.round_trips == (["http"] if transport == "http" else ["socket", "http"])
 
 
+@pytest.mark.slow
 async def test_invalid_arguments_are_rejected_even_on_a_hit(caller) -> None:
     digest = await caller.store()
     for name, value in (("reuse", 99), ("reuse", [1]), ("min_fidelity", -1), ("version", 1.5), ("encoder", "a b")):
@@ -201,6 +204,7 @@ async def test_put_and_has_take_one_round_trip(caller, transport) -> None:
     assert (place.source, place.encoder) == ("memory", "mine@1")
 
 
+@pytest.mark.slow
 @single_only
 @pytest.mark.parametrize("namespace", [None, "a-namespace-secret"])
 async def test_names_and_namespaces_stay_hidden_from_similarity_search(caller, namespace) -> None:

@@ -227,6 +227,7 @@ def has_memory_of(client, name):
     return socket is not None and socket.memory is not None and socket.endpoint.node.name == name
 
 
+@pytest.mark.slow
 @needs_shared_memory
 async def test_clients_regain_shared_memory_after_a_restart(nodes):
     own = nodes.start(*FLAGS)
@@ -251,6 +252,7 @@ async def test_clients_regain_shared_memory_after_a_restart(nodes):
             await eventually(lambda: all(has_memory_of(client, "n3") for client in clients), "they return")
 
 
+@pytest.mark.slow
 @needs_shared_memory
 def test_only_node_is_used_as_soon_as_it_resumes_but_not_for_the_put_that_hung(nodes, monkeypatch):
     monkeypatch.setattr(watchdog, "PUT_SILENCE_MAX_S", 0)

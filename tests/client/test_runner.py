@@ -51,11 +51,13 @@ async def run_program(setup, url):
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setup", "output"), ENDINGS.values(), ids=ENDINGS)
 async def test_program_exits_quietly(setup, output, url):
     assert await run_program(setup, url) == (0, output, "")
 
 
+@pytest.mark.slow
 async def test_destructor_at_exit_bypasses_the_cache(url):
     status, output, errors = await run_program(DESTRUCTOR, url)
     assert (status, output) == (0, "4\n")

@@ -26,6 +26,7 @@ UNNEEDED = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 def test_cached_imports_only_what_it_needs():
     command = [sys.executable, "-c", PROGRAM]
     modules = set(subprocess.check_output(command, env=environment_without_certificates(), text=True).split())

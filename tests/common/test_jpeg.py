@@ -26,6 +26,7 @@ def test_file_without_end_marker_has_the_same_pixels(kind, mode, decode):
         assert np.array_equal(decode(data), decode(whole))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_file_truncated_at_any_offset_is_refused(kind):
     whole = save(PHOTO.resize((24, 24)), **KINDS[kind])

@@ -72,6 +72,7 @@ def test_clients_warn_once(monkeypatch, caplog):
     assert caplog.text.count("EDGECACHE_TOKNE; did you mean EDGECACHE_TOKEN?") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry_point", "arguments"),
     [

@@ -60,6 +60,7 @@ def test_linear_attention_matches_explicit_kernel(name: str) -> None:
     assert torch.allclose(approximate.linear_attention(q, k, v, phi), expected, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_performer_converges_with_more_features() -> None:
     q, k, v = tensors()
     q, k = q / 2, k / 2

@@ -36,6 +36,7 @@ def test_invalid_factory_is_a_permanent_error(source: str, message: str) -> None
         load(f"module:{source}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "missing", "extra"),
     [

@@ -317,6 +317,7 @@ async def test_connections_are_limited_and_those_within_the_limit_served(
     await until(lambda: node.status.counters()["peer_connections"] == 0)
 
 
+@pytest.mark.slow
 async def test_peer_that_reads_no_responses_does_not_block_others(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_protocol, "PENDING_BYTES_MAX", 8 * 1024 * 1024)
     large = features(b"large", 400, 1000)

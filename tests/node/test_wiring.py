@@ -3,6 +3,8 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 NODE = Path(__file__).parents[2] / "node"
 
 
@@ -24,6 +26,7 @@ def assigns_foreign_callback(statement):
     return any(isinstance(statement.value, ast.Lambda) or each.attr.startswith("on_") for each in foreign)
 
 
+@pytest.mark.slow
 def test_no_object_assigns_the_callback_of_another():
     found = []
     for path in NODE.rglob("*.py"):

@@ -403,6 +403,7 @@ class AbortingConversation(Conversation):
     capabilities = ABORT
 
 
+@pytest.mark.slow
 @pytest.mark.hypothesis
 @pytest.mark.parametrize("conversation", [Conversation, AbortingConversation])
 def test_every_request_completes_once_with_its_own_response(

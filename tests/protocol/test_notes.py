@@ -29,6 +29,7 @@ ARRAYS = npst.arrays(TYPES, npst.array_shapes(min_dims=0, max_dims=5, min_side=0
 NAMES = st.text(st.characters(categories=["L", "N", "P"]), min_size=1, max_size=30).filter("__metadata__".__ne__)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(NAMES, ARRAYS | st.text(max_size=50), max_size=6))
 def test_note_round_trips_exactly(note: dict[str, Any]) -> None:
     restored = note_to_dict(unpack_note(pack_note({name: to_note_entry(name, value) for name, value in note.items()})))

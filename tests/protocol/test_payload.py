@@ -36,6 +36,7 @@ ARRAYS = npst.arrays(np.float32, SHAPES, elements=FINITE)
 # -- round trips ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(ARRAYS, KEYS)
 def test_float32_round_trips_exactly(array: NDArray[np.float32], key: FeatureKey) -> None:
     payload = parse(bytes(encode(array, key, codec=Codec.FLOAT32).data), key.packed)

@@ -261,6 +261,7 @@ def test_a_compressed_body_of_garbage_is_refused_or_decodes_to_finite_features(b
     assert np.isfinite(array).all()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_way")
 @settings(max_examples=examples(300))
 @given(st.data())

@@ -74,6 +74,7 @@ async def test_text_of_any_length_is_a_text(run, cache):
         assert len(await cache.similar(text=text, among=among)) == 1
 
 
+@pytest.mark.slow
 async def test_text_goes_to_the_only_model_that_reads_it(run, cluster, node):
     refuse_texts(node.encoder)
     await cluster.add_peer(node, encoder=FakeEncoder(SECOND))

@@ -62,6 +62,7 @@ def all_equal(actual, expected) -> bool:
 
 
 # One kind for each layout of the inputs. test_call_policy.py runs the others.
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list_kinds("gemma3", "idefics3", "llava_next", "llava_onevision", "qwen3_vl"))
 def test_image_is_encoded_once_across_devices(kind) -> None:
     plain, client = tiny(kind), FakeClient()
@@ -87,6 +88,7 @@ def test_image_is_encoded_once_across_devices(kind) -> None:
     assert runs == (3 if kind == "llava_onevision" else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["llava", "qwen3_vl", "smolvlm"])
 def test_beam_search_output_is_unchanged(kind) -> None:
     plain, client = tiny(kind), FakeClient()
@@ -107,6 +109,7 @@ def test_forward_shares_entries_with_generate(kind) -> None:
     assert not calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["Sam", "SamHQ", "Sam2"])
 def test_segmenter_encodes_an_image_once_for_all_clicks(family) -> None:
     sizes = {"hidden_size": 32, "image_size": 64}

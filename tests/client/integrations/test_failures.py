@@ -51,6 +51,7 @@ def run_traced(trace, run):
         sys.settrace(previous)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hit", [False, True])
 def test_failure_in_any_function_of_ours_leaves_the_result_unchanged(is_hit):
     client = FakeClient()

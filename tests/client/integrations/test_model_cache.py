@@ -79,6 +79,7 @@ assert os.wait()[1] == 0
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_job_that_imports_edgecache_after_its_fork_keeps_its_result(url):
     subprocess.run([sys.executable, "-c", FORKED_JOB], env=os.environ | {"EDGECACHE_URL": url}, check=True, timeout=60)

@@ -181,6 +181,7 @@ def test_use_from_another_event_loop_raises() -> None:
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 async def test_queued_calls_do_not_mark_the_node_as_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "SLOW_REQUESTS_MAX", 2)
     monkeypatch.setattr(client_nodes, "HEALTH_CHECK_INTERVAL_S", 0.05)
@@ -250,6 +251,7 @@ async def test_timeout_error_reports_time_spent_queued(
                 assert await cache.get(DIGEST) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["HEAD", "POST"])
 @pytest.mark.parametrize("healthy_checks", [3, 100])
 async def test_client_waits_for_a_slow_but_healthy_node(

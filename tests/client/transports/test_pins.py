@@ -156,6 +156,7 @@ async def test_view_survives_eviction_overwrite_and_delete(node: Node) -> None:
     connection.close()
 
 
+@pytest.mark.slow
 async def test_concurrent_threads_leak_no_pins(node: Node) -> None:
     memory, connection = await attach_client(node)
 
@@ -324,6 +325,7 @@ async def test_view_is_copied_without_the_c_extension(node: Node, monkeypatch: p
     connection.close()
 
 
+@pytest.mark.slow
 async def test_views_stay_valid_under_concurrent_eviction(node: Node) -> None:
     """The node and its clients run concurrently and observe each other's writes in shared memory."""
 

@@ -80,6 +80,7 @@ async def test_wrong_prefix_is_an_error_and_not_a_miss(proxy_url, client):
         assert "no node at this path" in await fetch_cluster(url)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium or chrome")
 async def test_dashboard_works_with_and_without_a_final_slash(proxy_url, tmp_path):
     (photo := tmp_path / "photo.jpg").write_bytes(PHOTO)

@@ -194,6 +194,7 @@ async def test_only_node_survives_a_lost_syn_on_each_connection(slow_link):
         assert (await cache.encode(photo(1, 10))).source == "encoder"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget_s", "model_ms", "is_hit"), [(25, 50_000, True), (10, 20_000, False), (10, 0, True)])
 @in_virtual_time
 async def test_arriving_result_is_abandoned_only_for_a_faster_model(slow_link, budget_s, model_ms, is_hit):

@@ -267,6 +267,7 @@ def read_while_it_changes(reads: int, capacity: int = 12, images: int = 40) -> N
     node.store.check()
 
 
+@pytest.mark.slow
 def test_no_feature_is_torn_under_eviction() -> None:
     read_while_it_changes(2000)
 

@@ -255,6 +255,7 @@ async def test_reconnects_after_a_camera_disconnects(
     assert "hunter2" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_reconnects_after_a_camera_times_out(
     camera: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -282,6 +283,7 @@ async def test_http_video_is_read_completely(corridor: Path) -> None:
     await server.close()
 
 
+@pytest.mark.slow
 async def test_a_slow_encoder_drops_frames_and_never_lags(camera: Any) -> None:
     async def slow(image: Any) -> Any:
         await asyncio.sleep(0.3)

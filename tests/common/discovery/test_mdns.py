@@ -97,6 +97,7 @@ async def test_live_node_is_reported_every_round() -> None:
         await recorder.until(lambda seen: len(seen) >= 3)
 
 
+@pytest.mark.slow
 async def test_killed_node_stays_announced_but_is_not_running(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = secrets.token_hex(4)
     running, killed = make_announcement(cluster), make_announcement(cluster)
@@ -124,6 +125,7 @@ async def test_restarted_node_is_discovered_immediately() -> None:
             await recorder.until(lambda seen: [candidate.boot for candidate in seen] == [first.boot, second.boot])
 
 
+@pytest.mark.slow
 async def test_added_and_removed_interfaces_are_tracked() -> None:
     cluster = secrets.token_hex(4)
     interfaces: list[InterfaceAddress] = []
@@ -206,6 +208,7 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
             await rogue.async_close()
 
 
+@pytest.mark.slow
 async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
     cluster = secrets.token_hex(4)
@@ -245,6 +248,7 @@ class FakeZeroconf:
     async_wait_for_start = async_cancel = async_close
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     async def probe_succeeds(interface: InterfaceAddress) -> None:

@@ -394,6 +394,7 @@ def test_unauthenticated_datagrams_are_counted_and_dropped(new_loop: NewLoop, ca
         _run(new_loop, scenario)
 
 
+@pytest.mark.slow
 @LOOPS
 def test_members_with_one_key_probe_each_other_by_datagrams(new_loop: NewLoop) -> None:
     async def run() -> None:

@@ -190,6 +190,7 @@ def test_url_credentials_are_rejected_and_not_echoed(url: str) -> None:
     assert "secret" not in str(raised.value)
 
 
+@pytest.mark.slow
 def test_obstore_is_optional_and_error_suggests_installing_it() -> None:
     script = (
         "import sys; sys.modules['obstore'] = None\n"

@@ -126,6 +126,7 @@ def test_download_continues_for_as_long_as_it_makes_progress(link, model):
     assert list_files(model) == [FILE.name]
 
 
+@pytest.mark.slow
 def test_stalled_download_times_out_and_resumes_later(link, monkeypatch):
     link.faults = [f"stall {PART}", *["stall 0"] * 3]
     with monkeypatch.context() as patch:

@@ -152,6 +152,7 @@ def test_a_truncated_image_is_undecodable_wherever_it_ends(format: str) -> None:
             decode_image(original[:end])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("format", FORMATS)
 def test_corrupt_image_raises_only_image_errors(format: str) -> None:
@@ -170,6 +171,7 @@ def test_decompression_bomb_is_rejected_from_header(width: int, height: int) -> 
         decode_image(png_with_declared_size(width, height))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [1, 80])
 def test_text_chunk_bomb_is_rejected(chunks: int) -> None:
     text = PngImagePlugin.PngInfo()
@@ -196,6 +198,7 @@ def test_jpeg_reduction_respects_margin(size: tuple[int, int], side_min: int | N
     assert decode_image(saved(Image.new("RGB", size, RED), "JPEG"), side_min).size == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("photo", sorted(PHOTOS.glob("*.[jp][pn]g")), ids=lambda photo: photo.name)
 def test_decoding_stays_compatible_with_cached_features(photo: Path) -> None:
     """Cached features are served indefinitely, so any change in decoding must increment DECODING_REVISION."""

@@ -63,6 +63,7 @@ def test_image_above_the_budget_is_decoded_alone():
         small(100)
 
 
+@pytest.mark.slow
 def test_threads_never_exceed_the_budget():
     budget, held = PixelBudget(100), []
 

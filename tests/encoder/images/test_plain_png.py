@@ -78,6 +78,7 @@ def test_pixels_are_those_of_pillow(seed, monkeypatch):
         assert_agree(assemble(make_chunks(rng)), monkeypatch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_damaged_file_has_the_outcome_of_pillow(seed, monkeypatch):
     rng = random.Random(seed)

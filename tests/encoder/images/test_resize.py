@@ -70,6 +70,7 @@ def test_order_of_passes_changes_where_pillows_does():
         assert_like_pillow(make_noise("RGB", size), (20, 20))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_each_path")
 def test_every_orientation_gives_the_pixels_of_transposing_first():
     for stored_size, transpose in product([(800, 420), (23, 131), (1, 40), (33, 1), (5, 6)], Transpose):

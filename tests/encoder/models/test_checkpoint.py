@@ -20,6 +20,7 @@ from edgecache.protocol.errors import InvalidValue  # noqa: E402
 from .checkpoints import MODELS, saved, t  # noqa: E402
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODELS)
 def test_tokens_match_transformers(kind: str, tmp_path: Path) -> None:
     reference, model = saved(kind, tmp_path), checkpoint.load(tmp_path)

@@ -116,6 +116,7 @@ def test_waiting_is_bounded(asked_s, requests_max, link, slept):
     assert len(requests) <= requests_max
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["preset", "revision", "tree", "resolve"])
 @pytest.mark.parametrize(
     ("status", "headers", "message"),
@@ -168,6 +169,7 @@ def test_lost_weights_are_downloaded_from_the_pinned_commit(tmp_path, leaves_lin
     assert weights.is_file()
 
 
+@pytest.mark.slow
 def test_owner_updates_a_model_by_naming_a_commit_or_removing_it(tmp_path):
     resolve_model("org/model")
     _push(tmp_path, UNUSED)
@@ -179,6 +181,7 @@ def test_owner_updates_a_model_by_naming_a_commit_or_removing_it(tmp_path):
     assert resolve_model("org/model").version == UNUSED
 
 
+@pytest.mark.slow
 def test_prune_deletes_only_what_we_do_not_use(tmp_path, monkeypatch):
     secondary = replace(PRESET, name="secondary", repository="org/secondary")
     monkeypatch.setitem(PRESETS, secondary.name, secondary)

@@ -41,6 +41,7 @@ def encode_image(directory: Path, image: bytes) -> NDArray[np.float32]:
     return features
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "tower", "tokens"),
     [

@@ -59,6 +59,7 @@ def save_and_run(directory, class_name, **settings):
     return getattr(model, "vision_model", model.base_model)(**processor(IMAGE, return_tensors="pt"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("class_name", "settings"),
     [
@@ -93,6 +94,7 @@ def test_each_family_matches_transformers_with_unusual_settings(class_name, sett
         assert not can_have_name(f"int8:{tmp_path}", reference.identity.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["clip", "siglip"])
 def test_projected_output_embeds_images_and_texts(kind, tmp_path):
     source = f"{with_texts(kind, tmp_path)}{PROJECTED}"
@@ -129,6 +131,7 @@ def test_unimplemented_setting_is_named_and_runs_on_transformers(setting, value,
     np.testing.assert_allclose(actual, expected.numpy(), atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "changes", "setting"),
     [
@@ -187,6 +190,7 @@ def test_sensitive_float_model_runs_in_float32_without_torch(tmp_path):
     assert encoder.identity == load_reference(spec).identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("class_name", ["ViTModel", "SiglipForImageClassification"])
 def test_every_kernel_gives_the_same_identity_and_bits(class_name, tmp_path, monkeypatch):
     save_and_run(tmp_path, class_name)

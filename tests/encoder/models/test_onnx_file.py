@@ -58,6 +58,7 @@ def make_png() -> bytes:
     return file.getvalue()
 
 
+@pytest.mark.slow
 def test_features_match_original_model(tiny_file: Path) -> None:
     encoder = load(f"onnx:{tiny_file}")
     assert encoder.shape == (64, 192)

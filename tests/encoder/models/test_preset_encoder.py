@@ -31,6 +31,7 @@ def test_result_can_be_passed_to_the_simulator(tmp_path, capsys):
     assert f"--encode-ms {result['encode_ms']:.0f} " in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_worker_imports_no_http_library_until_it_downloads():
     modules = "edgecache.encoder.worker.worker_main, edgecache.encoder.models.preset_encoder"
     imported = subprocess.check_output([sys.executable, "-c", f"import sys, {modules}; print(*sys.modules)"], text=True)

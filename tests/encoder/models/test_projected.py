@@ -32,6 +32,7 @@ def unit(vector: NDArray[np.float32]) -> NDArray[np.float32]:
     return scaled
 
 
+@pytest.mark.slow
 def test_image_and_text_embeddings_match_transformers(model: Path) -> None:
     image, file = photograph()
     encoder = load(f"hf:{model}?output=projected")
@@ -51,6 +52,7 @@ def test_image_and_text_embeddings_match_transformers(model: Path) -> None:
         assert np.allclose(unit(features[1])[0], unit(expected.image_embeds.numpy())[0], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_output_is_part_of_the_identity(model: Path, tmp_path: Path) -> None:
     plain, projected = load(f"hf:{model}"), load(f"hf:{model}?output=projected")
     assert projected.identity.name == f"{plain.identity.name}?output=projected"
@@ -71,6 +73,7 @@ def test_invalid_input_does_not_fail_batch(model: Path) -> None:
     assert isinstance(short, np.ndarray)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["import", "missing file", "corrupt file", "encode"])
 def test_tokenizer_failure_disables_only_texts(
     model: Path, failure: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

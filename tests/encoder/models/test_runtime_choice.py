@@ -22,6 +22,8 @@ from tests.spies import isolate
 
 from .helpers import photograph, saved, update_config, with_texts
 
+pytestmark = pytest.mark.slow
+
 
 class Trials:
     """Runs trials in this process and overrides their timing."""

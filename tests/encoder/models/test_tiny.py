@@ -50,6 +50,7 @@ def test_encoder_matches_description(encoder: TorchEncoder) -> None:
     assert np.isfinite(features).all()
 
 
+@pytest.mark.slow
 def test_features_are_independent_of_batch(encoder: TorchEncoder) -> None:
     images = [image(seed) for seed in range(9)]
     alone = [features_of(encoder, [one])[0] for one in images]

@@ -61,6 +61,7 @@ def test_only_siglips_own_tokenizer_drops_punctuation(tmp_path):
     assert spell(make_tokenizer(tmp_path, "clip").encode("a/")) == "a / <end>"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("truncation", "expected"), [(TRUNCATE_TO_FIT, "a b b <end>"), (99, "a b b <end>"), (2, "a <end> <pad> <pad>")]
 )

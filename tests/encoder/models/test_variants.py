@@ -25,6 +25,7 @@ def assert_reads(directory, weights):
     np.testing.assert_equal(actual, {name.removeprefix("vision_model."): weights[name] for name in weights})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize(
     ("backup", "changed", "misread"),

@@ -46,6 +46,7 @@ def test_only_the_rows_that_are_read_are_verified(tmp_path):
     assert not block_checksums.verify_on_read(*facts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", ["nothing", "header", "head", "block", "checksums"])
 def test_restart_gives_the_same_bits_whatever_is_damaged(damaged, tmp_path, monkeypatch):
     preset = PRESETS["siglip-base"]

@@ -19,6 +19,7 @@ from tests.encoder.native.models import digest_model, noise, save_model
 pytestmark = pytest.mark.skipif(kernels.NAMES == ("numpy",), reason="the C extension is not built")
 
 
+@pytest.mark.slow
 def test_damaged_files_are_repaired_or_rejected(tmp_path):
     assert fuzz.fuzz_files(tmp_path, 8).keys() == {"loaded", "rejected"}
 

@@ -33,6 +33,7 @@ def open_text_tower(directory, cache):
     return TextTower(Weights(kernels.open_kernel(), index_checkpoint(directory)), read_config(directory), cache, "id")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "end_id"), [("siglip", 7), ("clip", 7), ("clip", 2)])
 @torch.no_grad()
 def test_embeddings_match_transformers_and_are_the_same_on_every_kernel(family, end_id, tmp_path):

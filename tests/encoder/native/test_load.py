@@ -114,6 +114,7 @@ def test_unsupported_size_is_rejected(open_tower, size, message):
         open_tower(size=size)
 
 
+@pytest.mark.slow
 def test_loads_without_the_extension_or_torch(open_tower, tmp_path):
     script = f"""
 import sys, pathlib, numpy

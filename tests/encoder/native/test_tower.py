@@ -26,6 +26,7 @@ def measure_distance(model, directory, recipe, size=(32, 32)):
     return float(((features - expected).norm(dim=-1) / expected.norm(dim=-1)).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODELS)
 def test_tokens_match_transformers(kind, tmp_path):
     model = saved(kind, tmp_path)
@@ -34,6 +35,7 @@ def test_tokens_match_transformers(kind, tmp_path):
     assert measure_distance(model, tmp_path, recipes.DINOV2_SMALL) < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dinov2", "dinov2 with registers"])
 @pytest.mark.parametrize("size", [(56, 56), (24, 16), (19, 50)])
 def test_resized_positions_match_transformers(kind, size, tmp_path):

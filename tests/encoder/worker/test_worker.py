@@ -178,6 +178,7 @@ async def test_invalid_image_fails_only_its_request(scripted: EncoderWorker) -> 
     assert await pid_of(scripted) == pid
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("new_interpreters")
 async def test_requests_survive_worker_kill(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
@@ -218,6 +219,7 @@ async def test_unrelated_crash_rejects_no_image(scripted: EncoderWorker) -> None
     assert (await scripted.encode(b"once killed"))[0, 0] == 11
 
 
+@pytest.mark.slow
 async def test_always_crashing_encoder_is_unavailable(scripted: EncoderWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restart_limiter, "LOAD_BURST", 100)
     monkeypatch.setattr(worker, "BACKOFF_FIRST_S", 0.1)
@@ -241,6 +243,7 @@ async def test_a_process_killed_while_idle_is_replaced_unnoticed(scripted: Encod
     assert await pid_of(scripted) != pid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reason"),
     [(b"raise", r"raised,\\nas ordered"), (b"memory", "MemoryError"), (b"exit", "exit status 7")],
@@ -359,6 +362,7 @@ async def test_cancellation_does_not_affect_other_requests(scripted: EncoderWork
     assert await pid_of(scripted) == pid
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("new_interpreters")
 async def test_abandoned_batch_is_canceled_promptly(scripted: EncoderWorker) -> None:
     pid = await pid_of(scripted)
@@ -385,6 +389,7 @@ async def test_batch_continues_while_any_caller_waits(scripted: EncoderWorker) -
     assert batch_sizes() == [1, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("new_interpreters")
 async def test_slow_cancellation_is_detected(scripted: EncoderWorker) -> None:
     await scripted.encode(b"warm up")
@@ -497,6 +502,7 @@ async def test_request_that_arrives_during_unloading_is_served() -> None:
         await encoder.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("new_interpreters")
 async def test_on_demand_worker_stays_loaded_only_for_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "DESCRIBED_IDLE_S", 0)
@@ -534,6 +540,7 @@ async def test_workers_share_file_digests_until_one_crashes() -> None:
         await asyncio.gather(first.close(), second.close())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_on_demand", [False, True])
 @pytest.mark.parametrize(
     ("owner", "name", "command"),

@@ -135,6 +135,7 @@ class Parallel(Serial):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's heap can be trimmed")
 @pytest.mark.parametrize("encoder", ["Serial", "Parallel"])
 def test_idle_worker_releases_its_pixels_and_its_last_file(tmp_path, encoder):

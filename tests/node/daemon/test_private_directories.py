@@ -226,6 +226,7 @@ async def test_least_recently_used_version_makes_room(volume, monkeypatch, resta
         assert [await held(client, 1, version=version + "+image") for version in "abcd"] == [[], [0], [0], [0]]
 
 
+@pytest.mark.slow
 async def test_full_disk_drops_the_previous_version_of_a_function_and_warns_once(volume, caplog):
     async with volume.node("only", EDGECACHE_DISK="16MiB", EDGECACHE_MEMORY="16MiB") as client:
         notices = PrivateNotices(client._core.http)
@@ -265,6 +266,7 @@ def test_move_to_a_node_that_was_not_chosen_is_reported_once(volume, caplog, con
     assert caplog.text.count("instead of your private node") == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_called_first", [False, True])
 async def test_recompute_without_the_disk_erases_the_result_on_it(volume, is_called_first):
     def call(result, *, recomputes=False):

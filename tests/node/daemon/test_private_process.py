@@ -83,6 +83,7 @@ async def test_private_node_returns_free_heap_pages(serving, monkeypatch):
     await wait_until(lambda: release.call_count > 1)
 
 
+@pytest.mark.slow
 async def test_max_age_variable_expires_entries(serving):
     await serving(EDGECACHE_MAX_AGE="2s")
     async with Client(private_node.URL, encoder="model", version="1") as client, aio.timeout(30):

@@ -48,6 +48,7 @@ def list_dropped(caplog):
     return [int(count) for count in re.findall(r"Dropped (\d+) entries", caplog.text)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "free_mib"), [(50, 150), (50, 0), (2, 0)])
 async def test_default_disk_keeps_its_entries_on_a_fuller_card(boot, caplog, count, free_mib):
     async with boot() as disk:
@@ -87,6 +88,7 @@ async def test_entries_that_were_unreadable_when_the_default_was_chosen_are_kept
         assert len(disk) == 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flag", "count", "nbytes"), [("--disk=16MiB", 50, 500_000), ("--memory=1MiB", 6000, 100)])
 async def test_smaller_size_logs_how_many_entries_it_dropped(boot, caplog, flag, count, nbytes):
     async with boot() as disk:
@@ -97,6 +99,7 @@ async def test_smaller_size_logs_how_many_entries_it_dropped(boot, caplog, flag,
             assert list_dropped(caplog) == [count - len(disk)]
 
 
+@pytest.mark.slow
 async def test_smaller_default_memory_keeps_the_entries_but_indexes_no_more(boot):
     async with boot() as disk:
         await fill(disk, range(6000), 100)

@@ -141,6 +141,7 @@ def test_memory_budget_sets_the_limit(monkeypatch):
     assert (local.directory.nbytes, local.directory.partial_peers()) == (0, ["b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [70_000, *soaked([270_000])])  # Both overrun the log and span several shards.
 def test_long_list_is_whole(count):
     local, remote = Node("a"), Node("b")

@@ -49,6 +49,7 @@ def list_alarmed(cluster):
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"can_move": False}, {"capabilities": CAPABILITIES & ~DIAL_BACK}])
 @in_virtual_time
 async def test_health_log_and_doctor_name_the_ports_until_they_are_open(firewalls, caplog, options):
@@ -114,6 +115,7 @@ async def test_lone_node_blames_no_firewall_for_another_cause(firewalls, caplog,
         assert "firewall" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{}, {"link": lambda index: CONGESTED_LINK}, {"capabilities": CAPABILITIES & ~DIAL_BACK}]
 )
@@ -127,6 +129,7 @@ async def test_restarts_raise_no_alarm(caplog, options):
         assert "firewall" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dial_backs_max", "alarmed"), [(1, []), (0, ["n1"])])
 @in_virtual_time
 async def test_member_without_requests_dials_back(monkeypatch, dial_backs_max, alarmed):

@@ -39,6 +39,7 @@ def scanned(seed: int) -> list[int]:
     return [rng.randrange(120) if rng.random() < 0.3 else next(scan_keys) for _ in range(REQUESTS)]
 
 
+@pytest.mark.slow
 def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
     policy: AdaptiveLRUK[int] = AdaptiveLRUK(CAPACITY)
     store = ShadowCache(policy, CAPACITY)
@@ -50,6 +51,7 @@ def test_k_falls_if_only_recency_counts_and_rises_with_scans() -> None:
     assert policy.k > 1
 
 
+@pytest.mark.slow
 def test_adaptive_lru_k_nearly_equals_the_better_of_lru_and_lru_2() -> None:
     # K starts at 2, and a shorter drift would not make up for the misses before it falls.
     for accesses in (drifting(2, 4000), scanned(2)):
@@ -95,6 +97,7 @@ def test_expensive_entries_stay_longer() -> None:
     assert policy.counters()["importance"][2] > 0.2  # The cost weight grew from its initial value.
 
 
+@pytest.mark.slow
 def test_unusual_entries_stay_longer_than_similar_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importance, "LEARNING_RATE", 0.0)  # Keep the weights fixed.
     rng = random.Random(4)
@@ -112,6 +115,7 @@ def test_importance_is_not_computed_without_hints() -> None:
     assert policy.counters().keys() == {"k", "regret"}
 
 
+@pytest.mark.slow
 def test_uniform_hints_barely_affect_hit_ratio() -> None:
     accesses = scanned(5)
     uniform = EvictionHints(cost_ms=10.0)

@@ -101,6 +101,7 @@ def test_lru_3_requires_three_accesses() -> None:
     assert victims(LRUK(3, correlated_share=0.0), "aaabbcbcd", 3) == "c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.3])
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_lru_k_matches_reference_implementation(k: int, share: float) -> None:
@@ -119,6 +120,7 @@ def test_lru_k_matches_reference_implementation(k: int, share: float) -> None:
     assert evicted == reference_lru_k(k, share, accesses, 150)
 
 
+@pytest.mark.slow
 def test_lru_2_survives_clock_overflow() -> None:
     early: LRUK[int] = LRUK(2)
     late: LRUK[int] = LRUK(2)

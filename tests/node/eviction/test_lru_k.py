@@ -26,6 +26,7 @@ def list_victims(policy, trace, capacity):
     return victims
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("k", "share"), [(1, 0.3), (2, 0.0), (2, 0.5), (4, 0.3)])
 @pytest.mark.parametrize("vectorize_min", [1, 10**6])
 def test_victims_are_those_of_the_paper_however_the_work_is_batched(monkeypatch, k, share, vectorize_min):
@@ -51,6 +52,7 @@ def test_long_gaps_are_kept_to_a_thousandth(gap):
     assert policy._kth_access_times(slots).item() == times[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "ticks_left"),
     [

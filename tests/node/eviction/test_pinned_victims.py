@@ -54,6 +54,7 @@ def replay(make, capacities, *, size_of=lambda number: 1, key_of=int, hints_of=l
     return hits, zlib.crc32(repr(victims).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
@@ -102,6 +103,7 @@ def mixed_hints(number):
     return EvictionHints(cost_ms=[None, 2.0, 20.0, 200.0][number % 4], sketch=sketch if number % 5 else None)
 
 
+@pytest.mark.slow
 def test_victims_of_adaptive_lru_k_with_costs_and_sketches():
     assert replay(POLICIES["adaptive-lru-k"], [200, 200, 100], size_of=mixed_size, hints_of=mixed_hints) == (
         566,

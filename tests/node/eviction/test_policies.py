@@ -92,6 +92,7 @@ def skewed(seed: int, requests: int = 2000, keys: int = 200) -> list[int]:
     return [min(int(rng.paretovariate(0.6)), keys) for _ in range(requests)]
 
 
+@pytest.mark.slow
 @every_policy
 @given(operations=OPERATIONS)
 @example(operations=[("resize", 0, 8), ("use", 0, 8), ("use", 0, 8)])
@@ -166,6 +167,7 @@ def hit_ratio_after_resize(name: str, before: int) -> float:
     return store.hits / len(rest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", POLICIES)
 @pytest.mark.parametrize("before", [CAPACITY // 4, 4 * CAPACITY])
 def test_resized_policy_converges_to_new_policy_of_same_size(name: str, before: int) -> None:
@@ -190,6 +192,7 @@ for name in POLICIES:
 """
 
 
+@pytest.mark.slow
 def test_the_victims_do_not_depend_on_the_hash_seed() -> None:
     def victims(hash_seed: str) -> bytes:
         environment = {"PYTHONHASHSEED": hash_seed}

@@ -51,6 +51,7 @@ def paired_accesses(pairs: int = 3000) -> list[int]:
     return [key for now in range(pairs) for key in ((now, now - lag) if now >= lag else (now,))]
 
 
+@pytest.mark.slow
 def test_learns_that_entries_accessed_twice_never_return() -> None:
     accesses = paired_accesses()
     assert hits(LRU(), accesses) == 0
@@ -225,6 +226,7 @@ def hits_where(facts_of: Callable[[int], EvictionHints]) -> float:
     return store.hits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("facts_of", [stream_of, cost_of])
 def test_learns_reuse_from_hints(facts_of: Callable[[int], EvictionHints]) -> None:
     # Hints give about 700 hits. Without them, it is 483 with the AVX2 code of numpy 2.4, and otherwise 593.
@@ -290,6 +292,7 @@ def count_hits(store, trace):
     return store.hits - before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phases", [("lru", "s3-fifo"), ("s3-fifo", "lru")])
 def test_better_challenger_replaces_a_wrong_forecast_in_each_phase(monkeypatch, phases):
     monkeypatch.setattr(ReusePredictor, "score", lambda self, bins: -bins[4].astype(float))  # Evict the popular ones.

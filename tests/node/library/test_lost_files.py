@@ -19,6 +19,7 @@ def list_losses(numbers):
     return lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "tolerance"), [(LOSSES_MAX, 0), (10 * LOSSES_MAX, 0.05)])
 def test_overlapping_lists_merge_into_the_count_of_distinct_files(count, tolerance):
     one, other = list_losses(range(count * 2 // 3)), list_losses(range(count // 3, count))

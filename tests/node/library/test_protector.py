@@ -44,6 +44,7 @@ async def label_as_an_earlier_release(node, numbers):
         await node.writes.put(pack_record(features_of(number), [label_of(number)]), is_fill=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "spares_disk"), [(1, False), (1, True), (3, False)])
 @in_virtual_time
 async def test_files_outlast_frames(size, spares_disk):
@@ -56,6 +57,7 @@ async def test_files_outlast_frames(size, spares_disk):
         assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("is_deleted", [False, True])
 @in_virtual_time
@@ -105,6 +107,7 @@ async def test_copy_that_is_evicted_while_the_replicas_do_not_respond_counts_as_
         assert await node.library.protector.protect([key]) == {key}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["shut_down", "kill"])
 @in_virtual_time
 async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch):
@@ -122,6 +125,7 @@ async def test_protection_survives_a_restart_without_key_lists(how, monkeypatch)
         assert (select_protected(fleet, frames), reported(fleet)) == ([], {0})
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_device_that_joins_under_camera_traffic_gets_its_files():
     async with running(2) as fleet:
@@ -152,6 +156,7 @@ async def test_repairs_restore_the_missing_replicas_of_files_on_a_full_disk():
         assert select_kept(fleet, FILES[:5], 2) == FILES[:5]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_handover_displaces_frames_but_not_other_files():
     async with running(2, copies=1) as fleet:
@@ -172,6 +177,7 @@ async def test_handover_displaces_frames_but_not_other_files():
         assert all(map(staying.store.files.is_protected, own))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 @in_virtual_time
 async def test_indexing_again_restores_evicted_images_in_one_pass(size):
@@ -189,6 +195,7 @@ async def test_indexing_again_restores_evicted_images_in_one_pass(size):
         assert select_kept(fleet, FILES, min(size, 2)) == FILES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["unlabel", "prune", "earlier release", "overwrite", "while away", "too many"])
 @in_virtual_time
 async def test_removing_the_label_ends_the_protection(how, monkeypatch):
@@ -242,6 +249,7 @@ async def test_image_stays_protected_while_it_has_another_file():
         assert all(each.store.files.is_protected(key_of(0).packed) for each in fleet.cluster.nodes)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_files_that_an_earlier_release_indexed_are_protected_without_a_rescan():
     async with running(3) as fleet:
@@ -256,6 +264,7 @@ async def test_files_that_an_earlier_release_indexed_are_protected_without_a_res
         assert select_kept(fleet, FILES, 2) == FILES
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_mark_protects_a_file_that_no_scan_has_reached(monkeypatch):
     monkeypatch.setattr(FileProtector, "check_features", lambda self, keys: None)
@@ -267,6 +276,7 @@ async def test_mark_protects_a_file_that_no_scan_has_reached(monkeypatch):
         assert select_kept(fleet, FILES, 2) == FILES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overwrite", [False, True])
 @in_virtual_time
 async def test_import_into_a_full_cluster_is_protected_on_both_replicas(overwrite):

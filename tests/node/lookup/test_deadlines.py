@@ -72,6 +72,7 @@ async def read(way, node, entries, query=QUERY):
     return ["hit" if each in found else "unanswered" if each in unanswered else "miss" for each in digests]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "count", "tokens"),
     [

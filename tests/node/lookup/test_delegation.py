@@ -83,6 +83,7 @@ async def test_single_images_go_to_an_idle_member(warm_images, limit_s):
         assert await encode(cluster, b"second") == ("n1", pytest.approx(0.2, abs=0.1))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_job_finishes_on_the_other_device_and_health_names_the_stall_until_it_ends():
     async with stalled_pair() as cluster:

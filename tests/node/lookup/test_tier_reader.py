@@ -103,6 +103,7 @@ def read_batch(node, entries, min_fidelity=-1.0):
     return [bytes(hit.payload.data) for hit in found.values()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_extension", [True, False])
 @pytest.mark.parametrize(
     "fault", ["shape", "age", "version", "key's tombstone", "image's tombstone", "withheld", "queued delete", "damage"]

@@ -28,6 +28,7 @@ async def may_upload(cluster, device, image, patience_s=2, **options):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fleet", "is_named", "is_synchronized"),
     [("alone", False, True), ("alone", True, False), ("one entrance", True, True), ("server", True, False)],
@@ -62,6 +63,7 @@ async def test_overload_wastes_few_uploads_and_serves_every_camera(fleet, is_nam
     assert len(uploads) <= 3.5 * sum(upload.exception() is None for upload in uploads)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cameras", "load"), [(2, 7.9), (3, 7.9), (3, 8.1)])
 @in_virtual_time
 async def test_cameras_that_alternate_do_not_keep_displacing_each_others_uploads(cameras, load):

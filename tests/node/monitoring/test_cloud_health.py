@@ -29,6 +29,7 @@ async def requests_during(fleet, seconds):
     return fleet.bucket.requests.total() - before
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_full_bucket_serves_reads_and_deletes_and_drops_replaced_values():
     async with (fleet := Fleet(1, has_cloud=True)).cluster as cluster:
@@ -49,6 +50,7 @@ async def test_full_bucket_serves_reads_and_deletes_and_drops_replaced_values():
         assert (uploaded(fleet), health(node)) == ([3, 4, 5, 22], "ok")
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_puts_that_overflow_the_queue_of_a_full_bucket_delay_no_clear_and_cost_few_requests():
     async with (fleet := Fleet(1, has_cloud=True, queue_max=2)).cluster as cluster:
@@ -68,6 +70,7 @@ async def test_puts_that_overflow_the_queue_of_a_full_bucket_delay_no_clear_and_
         assert (uploaded(fleet), health(node)) == (list(range(1, 61)), "ok")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["rm", "clear", "expiry"])
 @in_virtual_time
 async def test_refused_delete_is_reported_until_it_succeeds(command):

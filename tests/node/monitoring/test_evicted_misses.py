@@ -44,6 +44,7 @@ async def test_cleared_entries_are_no_reason_to_grow_even_if_they_had_been_evict
         assert (node.stats.misses, meter.count, meter.recomputed) == (images + 10, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_fill", [True, False], ids=["fill", "put"])
 @in_virtual_time
 async def test_one_replica_counts_a_recomputed_entry_and_none_counts_a_repair(is_fill):

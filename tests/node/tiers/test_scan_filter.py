@@ -67,6 +67,7 @@ def test_data_set_that_fits_is_in_memory_for_its_third_pass(entries, size, old_d
     assert FullMemory(entries, old_dim).read_epochs(range(size), is_shuffled=is_shuffled) > 0.99
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memories", [1.2, 2, 5])
 @pytest.mark.parametrize("held", [0, ENTRIES // 20])
 def test_shuffled_data_set_that_does_not_fit_leaves_larger_entries_in_memory(memories, held):
@@ -154,6 +155,7 @@ def list_in_memory(node):
     return [entry for entry in COLD if entry.key.packed in node.store.memory]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_page_cached", [False, True])
 @pytest.mark.parametrize("is_from_peer", [False, True])
 @pytest.mark.parametrize("read", [read_singly, read_batch])

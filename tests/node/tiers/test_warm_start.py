@@ -67,6 +67,7 @@ async def test_most_valuable_entries_load_first_without_evictions() -> None:
     await tiers.close()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_warm_start_preserves_arena_reserve() -> None:
     directory = MemoryDirectory()

@@ -47,6 +47,7 @@ def list_outsiders(cluster):
     return [node for node in cluster.nodes if node.id not in holders]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("age_s", [0, 10], ids=["unlisted", "listed"])
 @pytest.mark.parametrize("delay_s", [0.03, 0.4])
 @in_virtual_time

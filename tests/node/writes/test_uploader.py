@@ -70,6 +70,7 @@ def held(bucket):
     return set().union(*map(values_in, bucket.objects.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_encoder", [True, False])
 @in_virtual_time
 async def test_requester_and_worker_each_upload_to_their_own_cloud(has_encoder):
@@ -81,6 +82,7 @@ async def test_requester_and_worker_each_upload_to_their_own_cloud(has_encoder):
         assert 0 < len(held(other)) == sum(found.node == cluster.nodes[1].name for found in results) < len(NUMBERS)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_job_reaches_the_cloud_although_a_worker_leaves_with_its_backlog():
     async with site(bucket := Bucket(), bucket, None) as cluster:
@@ -220,6 +222,7 @@ async def test_shutdown_waits_for_uploads_only_if_they_can_proceed(obstacle, wai
     assert harness.now() - started == pytest.approx(wait_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", [1, 2, 3, 4])
 @in_virtual_time
 async def test_fill_that_has_left_this_node_is_fetched_from_a_peer_that_has_yet_to_list_it(holder):

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 pytest.importorskip("av", reason="films need PyAV")
 
 
+@pytest.mark.slow
 async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
     path, out = film(tmp_path / "corridor.mp4", [CORRIDOR] * 40), tmp_path / "frames.jsonl"
     status, printed, errors = await run("watch", path, "--fps", 10, "--promise", ".99", "--name", "door", "--out", out)
@@ -43,6 +44,7 @@ async def test_video_produces_json_lines(run: Run, tmp_path: Path) -> None:
     assert "20 frames: " in errors
 
 
+@pytest.mark.slow
 async def test_noise_that_prevents_reuse_is_reported_once(run: Run, tmp_path: Path) -> None:
     frames = expose(CORRIDOR, 40, np.random.default_rng(1))
     path = film(tmp_path / "noisy.mkv", frames, codec="ffv1", pixels="bgr0")
@@ -72,6 +74,7 @@ async def test_bad_input_is_reported_in_one_line(run: Run, arguments: list[str],
     assert errors.startswith(f"edgecache: {error}")
 
 
+@pytest.mark.slow
 async def test_ctrl_c_prints_a_summary_and_keeps_the_output(node: LocalNode, serve: Serve, tmp_path: Path) -> None:
     import asyncio
 

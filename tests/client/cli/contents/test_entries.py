@@ -189,6 +189,7 @@ async def test_an_unresponsive_member_stops_an_export_unless_it_may_be_partial(r
     assert b"gone" in pyarrow.parquet.read_metadata("vectors.parquet").metadata[b"warning"]
 
 
+@pytest.mark.slow
 @for_each("name", EXPORTS)
 async def test_an_interrupted_export_leaves_the_previous_one(run, cache, tmp_path, monkeypatch, name):
     def files():
@@ -230,6 +231,7 @@ async def backup(run, node, cache, tmp_path):
     return SimpleNamespace(path=tmp_path / "backup", entries=await snapshot(node.url))
 
 
+@pytest.mark.slow
 @for_each("seed", range(8))
 async def test_a_damaged_pack_is_named_and_the_rest_is_imported(run, cluster, serve, backup, tmp_path, seed):
     rng = random.Random(seed)
@@ -271,6 +273,7 @@ async def test_a_damaged_manifest_is_refused(run, backup, edit, message):
     assert (status, message in errors) == (1, True)
 
 
+@pytest.mark.slow
 async def test_an_import_that_does_not_fit_says_so(run, cache, cluster, serve):
     await cache.put_many((f"{number:064x}", FEATURES[0]) for number in range(100 - COUNT))
     await run("export", "backup")
@@ -329,6 +332,7 @@ async def test_a_usage_error_writes_nothing(run, cache, tmp_path, arguments, mes
     assert message in errors
 
 
+@pytest.mark.slow
 async def test_a_partial_export_replaces_a_larger_one_only_on_request(run, node, cluster, cache):
     for name in EXPORTS:
         assert (await run("export", name))[0] == 0, name

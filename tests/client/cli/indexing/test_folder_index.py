@@ -108,6 +108,7 @@ async def test_prune_keeps_labels_of_other_directories_hosts_and_cameras(run, na
     assert await names() == sorted(FILES[1:] + kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap", ["unmounted", "all unmounted", "broken link", "unreadable", "excluded"])
 async def test_prune_keeps_what_it_cannot_see(run, names, monkeypatch, gap):
     shutil.rmtree("photos" if gap == "all unmounted" else "photos/trip")
@@ -131,6 +132,7 @@ async def test_prune_needs_labels_and_a_directory(run, names):
         assert (status, "--prune" in errors) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sample_max", [1000, 20])
 async def test_put_warns_about_evicted_images(run, cluster, serve, tmp_path, monkeypatch, sample_max):
     monkeypatch.setattr(fit_check, "SAMPLE_MAX", sample_max)
@@ -143,6 +145,7 @@ async def test_put_warns_about_evicted_images(run, cluster, serve, tmp_path, mon
     assert (status, amount in errors, "?output=pooled" in errors) == (0, True, True)
 
 
+@pytest.mark.slow
 async def test_index_that_does_not_fit_fails_but_is_still_pruned(run, cluster, serve, tmp_path):
     small = await cluster.start("small", memory_bytes=16 << 10)
     url = (await serve(small)).make_url("")
@@ -264,6 +267,7 @@ async def test_scan_says_that_a_dead_share_was_not_read(run, names, monkeypatch,
     assert await names() == FILES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["ls", "-q"], ["similar", FILES[0]], ["export", "backup"]])
 async def test_bare_date_in_until_names_the_next_date(run, names, command):
     assert (await run(*command, "--until", "2024-12-31"))[2].count("use --until 2025-01-01\n") == 1

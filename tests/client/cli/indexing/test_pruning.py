@@ -56,6 +56,7 @@ def search(run, node, become, tmp_path, monkeypatch):
     return call
 
 
+@pytest.mark.slow
 async def test_tagged_moved_and_renamed_library_has_each_file_once(run, search, become, node, cluster, serve):
     peers = [await cluster.add_peer(node, name, encoder=None) for name in ("kitchen", "hall")]
     for tag in (b"", b"#rating", b"#keyword"):
@@ -197,6 +198,7 @@ async def test_lost_file_is_reported_without_failing_a_search_and_can_be_pruned(
     assert await search() == FILES[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spelling", [FILES[0].replace("jpg", "JPG"), FILES[0].replace("é", "e\u0301")])
 async def test_old_spelling_is_pruned_once_the_new_one_is_labeled(run, search, spelling, monkeypatch):
     await run(*SCAN, "old")
@@ -314,6 +316,7 @@ def select_true(labels):
     return {(digest, name) for digest, name in existing if digest_of(Path(name).read_bytes()).hex() in digest}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 30))])
 async def test_names_follow_random_changes_and_no_existing_file_loses_its_label(run, search, seed, monkeypatch):
     async def rescan():

@@ -15,6 +15,8 @@ from edgecache.client.integrations.programs.tally import Tally
 from tests import forks
 from tests.system.nodes import CLIENT, Nodes
 
+pytestmark = pytest.mark.slow
+
 # The forked child is terminated, as the model process of `transformers serve` is. The hit comes first, because
 # after a miss, a lookup gets only the little time that so small a model justifies.
 SERVER = """

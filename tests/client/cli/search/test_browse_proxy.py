@@ -58,6 +58,7 @@ async def index(run, folder, names):
     return [format_digest(digest_of((folder / name).read_bytes())) for name in names]
 
 
+@pytest.mark.slow
 async def test_search_enlarge_follow_and_go_back_on_a_phone(browser, run, url, tmp_path):
     await index(run, tmp_path, [f"{number}.png" for number in range(30)])
     async with open_page(browser, url, PHONE) as page:
@@ -157,6 +158,7 @@ async def test_token_stays_in_the_command_and_errors_reach_the_page(node, serve,
         assert (await session.get(url / "v1/fleet")).status == 502
 
 
+@pytest.mark.slow
 async def test_text_finds_its_model_and_the_next_search_keeps_it(browser, run, url, cluster, node, tmp_path):
     refuse_texts(node.encoder)
     await cluster.add_peer(node, encoder=FakeEncoder(SECOND))

@@ -44,6 +44,7 @@ def colors_of(path):
     return {name for name, color in COLORS.items() if color in frequent}
 
 
+@pytest.mark.slow
 async def test_only_unchanged_files_are_drawn_from_any_directory(run, tiles, tmp_path, monkeypatch):
     (tmp_path / "photos/lime.png").unlink()
     Image.new("RGB", (40, 31), "lime").save("photos/blue.png")

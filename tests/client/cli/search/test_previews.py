@@ -17,6 +17,7 @@ def remember(renderer, path):
     return digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["turned.jpg", "turned.heic"])
 async def test_preview_is_small_upright_and_without_metadata(tmp_path, name):
     image, exif, renderer = Image.new("RGB", (600, 400)), Image.Exif(), previews.Previews()

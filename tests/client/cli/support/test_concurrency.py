@@ -165,6 +165,7 @@ class LoadingNode(StubClient):
         raise NoNodeAnswers("did not respond within 30.0 s")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runner", ["own", "member"])
 @in_virtual_time
 async def test_command_waits_for_as_long_as_a_model_advances(runner, capsys):

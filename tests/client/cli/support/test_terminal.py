@@ -307,6 +307,7 @@ async def test_record_of_a_stream_is_not_listed(run, node):
     assert (await run("ls", "-q", "--encoder", "unnamed"))[1:] == (f"sha256:{CAT}\n", "")
 
 
+@pytest.mark.slow
 async def test_every_printed_identifier_reads_through_each_interface(terminal, run, node, client, connect):
     await run("put", "--label", "cat.jpg", LONG)
     await store(node, CAT, 1, encoder="function:mine", version="1+image")

@@ -213,6 +213,7 @@ def test_features_of_the_wrong_shape_are_a_miss(vllm, model, monkeypatch) -> Non
     assert Engine(model, client, monkeypatch).serve(image_feature(1)) == 1
 
 
+@pytest.mark.slow
 def test_slow_or_dead_node_times_out_relative_to_encoding_time(vllm, model, monkeypatch) -> None:
     client = FakeClient()
     engine = Engine(model, client, monkeypatch)

@@ -23,6 +23,7 @@ def define(client, **options):
     return decorator(client, **options)(lambda *_: next(counter) - 10**9 + 0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, lambda first, *rest: (os.path.basename(first), rest)])
 @pytest.mark.parametrize("options", [(), ("prompt",)])
 def test_calls_can_be_tested_recomputed_and_cleared(cache, photos, options, key):

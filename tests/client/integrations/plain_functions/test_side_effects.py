@@ -72,6 +72,7 @@ def wrap(function, client, **options):
     return edgecache.cached(function, name="predictor", version="1", client=client, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statement", CHANGES)
 def test_method_that_changes_an_array_runs_even_for_the_same_image_twice(statement, caplog):
     predictor, client = create_predictor(statement), FakeClient()
@@ -109,6 +110,7 @@ def test_counters_and_ignored_instances_are_cached(statement, options):
     assert predictor.calls == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("image", [1, "frame.jpg", ("frame.jpg", 2)])
 def test_unchecked_none_is_replaced_but_other_results_still_hit(cache, image):
     predictor = create_predictor("pass")

@@ -39,6 +39,7 @@ def singly(*bounds):
     return [[seed] for seed in range(*bounds)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batches", [singly(20), [range(20)]], ids=["singly", "batched"])
 def test_first_pass_keeps_the_first_images_and_the_second_stores_the_rest(run, batches):
     assert "stopped storing the results of Encoder" in run(*batches).notes[0]
@@ -47,12 +48,14 @@ def test_first_pass_keeps_the_first_images_and_the_second_stores_the_rest(run, b
     assert run(*singly(20)).hits == 20
 
 
+@pytest.mark.slow
 def test_lookups_are_sampled_and_a_later_run_gets_no_new_allowance(run):
     assert run(*singly(20)).misses == ALLOWED + 1
     assert run(*singly(20, 40)).misses == 2
     assert run([20]).hits == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_later", [False, True])
 def test_repeat_of_an_image_that_was_neither_stored_nor_looked_up_renews_the_allowance(run, is_later):
     if is_later:

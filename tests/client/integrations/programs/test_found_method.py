@@ -71,6 +71,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("how", CHANGES)
 def test_model_that_changes_after_it_was_found_gives_its_own_results(plain, how, tmp_path):
@@ -185,6 +186,7 @@ def install(tmp_path, monkeypatch):
     del sys.modules["scaling"], sys.modules["scaling.settings"], sys.modules["scaling.types"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("expression", "change", "is_cached"),
     [

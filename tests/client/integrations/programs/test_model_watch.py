@@ -81,6 +81,7 @@ def test_average_that_is_loaded_after_each_step_keeps_changing(model, tmp_path):
     assert_stopped(model, tmp_path, "the program keeps changing")
 
 
+@pytest.mark.slow
 def test_checkpoints_are_cached_whatever_their_number_and_whatever_else_trains(model, tmp_path):
     for _ in range(WRITES_MAX + 1):
         load(model, model.state_dict())

@@ -61,6 +61,7 @@ def agree(model, plain, pixels=PIXELS):
     return torch.equal(model(pixels).logits, plain(pixels).logits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda model: model._replicate_for_data_parallel()])
 def test_copy_runs_its_own_weights_and_the_original_stays_cached(load, duplicate, tmp_path):
     model, plain = load()
@@ -122,6 +123,7 @@ def test_converted_model_gets_its_own_entries(load, tmp_path):
     assert (total.hits, total.misses) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["torch", "native"])
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_saved_model_does_not_need_edgecache(load, runtime, is_wrapped):
@@ -133,6 +135,7 @@ def test_saved_model_does_not_need_edgecache(load, runtime, is_wrapped):
     assert agree(copy.deepcopy(model), plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "vit", "classifier"])
 def test_programs_own_call_of_cached_takes_over(load, path, tmp_path):
     (model, plain), (other, _) = load(), load()

@@ -58,6 +58,7 @@ def count(model):
 
 
 # A late replacement must first be noticed, and is then inspected in the same way as an early one.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "is_early"),
     [(how, False) for how in REPLACEMENTS]

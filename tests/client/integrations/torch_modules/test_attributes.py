@@ -107,6 +107,7 @@ class Copying(Encoder):
         return twin
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [Encoder, Restoring, Saving, Copying])
 @pytest.mark.parametrize("how", ["explicit", "old pickle"])
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, reload, lambda model: reload(model.forward).module])

@@ -33,6 +33,7 @@ def watch_tower(model):
 
 
 # test_cached.py runs the other kinds. The outputs of Qwen3-VL have an additional field.
+@pytest.mark.slow
 @needs_image_outputs
 @pytest.mark.parametrize(
     "kind", list_kinds("internvl", "llava", "paligemma", "qwen2_5_vl", "qwen2_vl", "qwen3_vl", "smolvlm")

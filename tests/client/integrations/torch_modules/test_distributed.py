@@ -144,6 +144,7 @@ def test_image_tokens_are_still_cached(kind):
     assert call_twice(edgecache.cached(model, client=FakeClient()), **inputs) == (1, [])
 
 
+@pytest.mark.slow
 def test_real_processes_agree_with_an_uncached_run_when_one_hits_and_the_other_misses(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     nodes = Nodes(tmp_path, is_forked=True)

@@ -146,6 +146,7 @@ def check_mutations(names):
     return outputs, edgecache.cache_info(net)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_mutation_changes_the_key_or_bypasses_the_cache(name):
     (before, after), info = check_mutations([name])
@@ -153,6 +154,7 @@ def test_mutation_changes_the_key_or_bypasses_the_cache(name):
     assert (info.hits, bool(info.bypasses)) == ((0, True) if name in BYPASSED else (1, False)), info
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(40), deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from(list(MUTATIONS)), min_size=2, max_size=6, unique=True))
 def test_no_sequence_of_mutations_gets_a_stale_result(names):

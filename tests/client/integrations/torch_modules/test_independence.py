@@ -86,6 +86,7 @@ def test_copies_hit_in_a_batch_of_any_size_and_new_ones_are_encoded_once(first, 
     assert torch.equal(torch.get_rng_state(), generator)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("family", "crops"), [("idefics3", 1), ("llava", 1), ("llava_onevision", 3), ("qwen2_vl", 1)])
 @torch.no_grad()
 def test_copies_hit_in_a_vision_language_model(family, crops):
@@ -112,6 +113,7 @@ UNINFORMATIVE_BATCHES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mix", CAUSAL_MODELS)
 @pytest.mark.parametrize("first", UNINFORMATIVE_BATCHES)
 def test_copies_and_zeros_do_not_hide_dependence_on_earlier_frames(mix, first):

@@ -46,6 +46,7 @@ MODELS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODELS)
 def test_second_copy_computes_only_new_images(kind):
     plain, client = MODELS[kind]().eval(), FakeClient()
@@ -62,6 +63,7 @@ def test_second_copy_computes_only_new_images(kind):
     assert (type(hit), calls, info.hits, info.misses, info.bypasses) == (type(expected), [1], 6, 2, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "mix",
     [
@@ -200,6 +202,7 @@ def test_quantized_weights_are_part_of_the_key():
         settled()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "convert",

@@ -25,6 +25,8 @@ from tests.client.integrations.tiny_vlms import SIDE, VISION_CONFIG, SyntheticIm
 from tests.client.integrations.torch_modules.layer_calls import layer_calls
 from tests.system.real_models import PHOTOS
 
+pytestmark = pytest.mark.slow
+
 PIXELS = SyntheticImage(1).pixels(3, 3, SIDE, SIDE)
 ONE, OTHER = PIXELS[:1], PIXELS[1:2]
 pack_tower = native_packing.pack_tower

@@ -180,6 +180,7 @@ def test_type_of_quantized_weights(method, reason, monkeypatch, caplog):
     assert_bypassed(reason, caplog, model)
 
 
+@pytest.mark.slow
 def test_compiled_model_that_is_not_recognized(monkeypatch, caplog):
     monkeypatch.setattr(modules, "_COMPILED_CHILD", "_gone")
     model, client = Net(), FakeClient()

@@ -81,6 +81,7 @@ def test_model_that_is_only_evaluated_is_cached_as_a_whole():
     assert [encoder for _, encoder, _ in client.stored] == ["torch:ViTForImageClassification"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "trained", "is_reentrant"),
     [("llava", "projector", True), ("smolvlm", "text_model", False), ("qwen2_vl", "language_model", True)],
@@ -94,6 +95,7 @@ def test_vision_language_model_trains_with_checkpointing(kind, trained, is_reent
     assert train_with_cache(model, lambda each, _: each(**inputs).logits, range(2)) == (1, 1, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["reentrant head", "whole model", "dropout", "node fails"])
 def test_checkpoints_around_a_tower_get_their_gradients(case):
     model, client = probe(hidden_dropout_prob=0.5 * (case == "dropout")), FakeClient()

@@ -42,6 +42,7 @@ MJPEG = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/stream", "/video.jpg"])
 @pytest.mark.parametrize("flaw", MJPEG)
 def test_imperfect_mjpeg_gives_intact_frames(flaw: str, path: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -25,6 +25,8 @@ from tests.client.video.web_camera import REFUSING, web_camera
 
 from .helpers import JPEG, read
 
+pytestmark = pytest.mark.slow
+
 av = pytest.importorskip("av")
 FIRST_SCENE, SECOND_SCENE = CORRIDOR[:48, :64], STREET[:48, :64]
 

@@ -45,6 +45,7 @@ def intact(tmp_path_factory):
     return record_once
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("position", [10, 11, 19, *soaked([14])])
 @pytest.mark.parametrize(("edit", "suffix"), [*((edit, "ts") for edit in EDITS), ("lost", "mp4"), ("lost", "flv")])
 def test_h264_resumes_at_the_next_key_frame(intact, caplog, position, edit, suffix):
@@ -54,6 +55,7 @@ def test_h264_resumes_at_the_next_key_frame(intact, caplog, position, edit, suff
     assert caplog.text.count("skipping corrupt frames") == (not is_unnoticed)
 
 
+@pytest.mark.slow
 def test_holes_inside_h264_frames_are_noticed(tmp_path):
     photo = np.asarray(Image.open(DOCS / "photos" / "coffee.jpg").resize((480, 240)))
     whole = record(tmp_path / "whole.ts", scenes=[photo[:, 4 * index :][:, :320] for index in range(FRAMES)])
@@ -114,6 +116,7 @@ def test_stuck_counter_does_not_blind_the_camera(intact, tmp_path):
 CUSTOM_MATRIX = "cqm4=" + ",".join(map(str, range(8, 24)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["h264", "mp4"])
 @pytest.mark.parametrize(
     ("params", "options"),

@@ -87,6 +87,7 @@ def test_short_file_that_is_slow_to_open_is_a_file(pace, tmp_path):
         assert read_file(data) == pytest.approx(range(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speed", "seconds"), [(1000, 10), (2, 10), (2, 40)])
 @pytest.mark.parametrize("name", STREAMS)
 def test_faster_stream_is_a_file(pace, name, speed, seconds):

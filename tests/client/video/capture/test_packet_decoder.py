@@ -86,6 +86,7 @@ def sample(path, fps, rate=10):
     return list(frames)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["mp4", "ts"])
 @pytest.mark.parametrize("codec", CODECS)
 def test_frequent_key_frames_are_decoded_alone(tmp_path, decoded, caplog, codec, suffix):
@@ -95,6 +96,7 @@ def test_frequent_key_frames_are_decoded_alone(tmp_path, decoded, caplog, codec,
     assert not caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_changing_interval_loses_no_sample(tmp_path, decoded, caplog, codec):
     path = record(tmp_path / "a.mp4", 150, [0, 10, 20, 30, *range(80, 150, 10)], CODECS[codec])

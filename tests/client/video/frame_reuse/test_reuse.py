@@ -128,6 +128,7 @@ def test_key_frames_are_bounded() -> None:
     assert present(rule, frame()).reused is None
 
 
+@pytest.mark.slow
 def test_violation_bound_falls_with_each_check() -> None:
     rule: ReusePolicy[int] = ReusePolicy()
     assert rule.stats.broken_share_max == 1
@@ -198,6 +199,7 @@ def test_local_change_costs_a_check_only_if_the_features_changed(features: np.nd
     assert rule.decide(noisy(0.5)).is_check == is_checked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deviation", [0.25, 0.55], ids=["tokens", "pooled"])
 def test_lower_promise_buys_more_reuse_and_is_kept(deviation: float) -> None:
     """The deviations are those of dinov2-small on real clips. One vector varies more than the mean of many tokens."""

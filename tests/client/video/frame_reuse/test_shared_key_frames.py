@@ -43,6 +43,7 @@ async def watched(camera: Stream, count: int = 5) -> list[str]:
     return ["encoded" if features.reused_from is None else "reused" for features in results]
 
 
+@pytest.mark.slow
 async def test_second_device_reuses_the_features_of_shared_key_frames(connect: Connect, node: LocalNode) -> None:
     first, second, third = [await connect(node, **MINE) for _ in range(3)]
     assert (await watched(first.stream("corridor"))).count("encoded") >= len(SCENES)

@@ -54,6 +54,7 @@ async def test_replaced_line_on_a_screen_is_not_mistaken_for_motion() -> None:
     assert await differ(*screens)
 
 
+@pytest.mark.slow
 async def test_swaying_subject_is_reused_until_something_appears() -> None:
     rng = np.random.default_rng(5)
     async with Client(NOWHERE, **BLIND) as cache:

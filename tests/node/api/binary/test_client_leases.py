@@ -30,6 +30,7 @@ async def fill(node):
         await node.replicator.replicate_in_background([payload], asyncio.get_running_loop().time(), 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiter", [0, 1], ids=["same node", "other node"])
 @pytest.mark.parametrize(
     ("ending", "outcome", "waits_s"),

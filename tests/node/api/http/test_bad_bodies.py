@@ -222,6 +222,7 @@ HOSTILE_NPY = {
 }
 
 
+@pytest.mark.slow
 @for_each("name", HOSTILE_NPY)
 @for_each("kind", ["application/x-npy", "application/octet-stream"])
 async def test_a_hostile_npy_is_422(client: Client, node: LocalNode, kind: str, name: str) -> None:

@@ -74,6 +74,7 @@ async def test_overloaded_node_lets_the_page_read_its_refusal(node, serve):
     assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (503, ORIGIN)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium or chrome")
 async def test_browser_can_use_the_api_only_from_an_allowed_origin(node, serve, tmp_path, monkeypatch):
     async def serve_page(request):

@@ -199,6 +199,7 @@ def bfloat16(array: NDArray[np.float32]) -> bytes:
 EXACT = np.array([[1, -1, 1], [0.5, 0.5, -0.5]], np.float32)  # These are exact in INT8 and bfloat16.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declared", [True, False], ids=["declared", "sniffed"])
 @pytest.mark.parametrize(
     ("kind", "body"),

@@ -63,6 +63,7 @@ async def degraded_client(node: LocalNode, serve: Serve, outage: ExitStack) -> C
     return await serve(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("params", [{}, MINE, {"timeout_ms": "100"}, {"source": "cluster"}])
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
 async def test_unresponsive_replica_returns_504(degraded_client: Client, method: str, params: dict[str, str]) -> None:

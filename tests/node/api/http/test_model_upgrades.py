@@ -165,6 +165,7 @@ async def test_image_that_only_refused_weights_could_encode_is_told_why(cache, o
         await old.lookup.get(FeatureKey(DIGEST, NEW), b"a", scope=LookupScope.LOCAL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("receiver", ["tablet", "new", "door"])
 async def test_member_with_an_unrelated_model_keeps_it(cluster, connect, cache, tablet, new, receiver):
     door = await cluster.add_peer(tablet, "door", encoder=FakeEncoder(DOOR))

@@ -70,6 +70,7 @@ async def test_default_timeout_waits_in_a_queue_from_which_watch_is_refused(node
     assert [each.source for each in await asyncio.gather(running, waiting)] == ["encoder"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["features", "embeddings"])
 @pytest.mark.parametrize(("budget_bytes", "is_kept"), [(8 * MIB, True), (3 * MIB // 2, False)])
 async def test_image_of_a_disconnected_caller_yields_its_turn_and_its_memory(node, serve, route, budget_bytes, is_kept):

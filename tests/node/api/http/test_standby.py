@@ -52,6 +52,7 @@ async def test_model_of_a_member_is_used(cluster, connect, plain, model):
     assert not plain.encoder.is_active
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", [OWN, PRESET, EncoderIdentity.declared("earlier", "1")])
 @pytest.mark.parametrize("model", [CUSTOM, SECOND])
 async def test_camera_follows_its_server_to_another_model(cluster, connect, plain, earlier, model):

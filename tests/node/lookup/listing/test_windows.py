@@ -20,6 +20,7 @@ from tests.node.tiers.disk.helpers import open_store
 from .helpers import ENCODERS, MINE, bare_cluster, keys_of, list_pages, payload, request
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_ten_times_as_many_listings_as_windows_all_finish():
     async with bare_cluster(2) as cluster:

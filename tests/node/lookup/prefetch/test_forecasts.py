@@ -104,6 +104,7 @@ def test_successor_table_evicts_least_recently_seen_keys() -> None:
     assert successors.predict("1") == []
 
 
+@pytest.mark.slow
 def test_the_tables_take_a_fixed_share_of_memory() -> None:
     memory_bytes = 6 * 1024 * 1024
     small: PrefetchPlanner[bytes] = PrefetchPlanner(memory_bytes)

@@ -38,6 +38,7 @@ def test_table_matches_a_dict(monkeypatch: pytest.MonkeyPatch, exact_bytes: int)
         assert sorted(finish(table.shortlist(query, 40)).take_batch(40)) == sorted(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dim", [3, 192, 768, 2048])
 def test_recall_survives_a_shared_offset_and_outlier_channels(dim: int) -> None:
     rng = np.random.default_rng(dim)

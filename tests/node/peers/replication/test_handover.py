@@ -17,6 +17,7 @@ from edgecache.simulations.machines.links import parse_link
 from tests.simulations.consistency.helpers import SERVER, TOKENS, list_all
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 5, 6])
 def test_server_is_away_if_labels_have_fragmented_the_memory_of_its_cameras(seed):
     async def run():

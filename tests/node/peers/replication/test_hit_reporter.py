@@ -54,6 +54,7 @@ def record_reuses(monkeypatch, node):
     return reuses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["memory", "shared memory", "disk"])
 @in_virtual_time
 async def test_hit_counts_once_on_each_replica_and_the_cluster_falls_quiet(monkeypatch, tier):
@@ -136,6 +137,7 @@ async def test_exports_repairs_and_the_labels_of_search_results_are_no_reuse(mon
         assert reuses == [[], []]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_full_log_keeps_the_latest_hits_and_is_sent_in_batches(monkeypatch):
     monkeypatch.setattr(hit_log, "KEYS_MAX", KEYS_MAX + 5)

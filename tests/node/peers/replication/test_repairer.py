@@ -43,6 +43,7 @@ def holds(node, keys):
     return all(key in node.store for key in keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hints_max", [0, 20, 1000])
 @in_virtual_time
 async def test_missed_and_lost_copies_arrive_however_few_hints_fit(hints_max):
@@ -103,6 +104,7 @@ async def test_full_replica_is_left_alone_until_it_reports_room():
         assert sum(key in replica.store for key in keys) >= len(keys) - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusals_max", [1000, 5])
 @in_virtual_time
 async def test_refused_entries_are_sent_at_most_twice(monkeypatch, refusals_max):
@@ -230,6 +232,7 @@ def slow_link_of(slow_index, mbit):
     return lambda index: parse_link(f"lan:mbit={mbit}") if index == slow_index else LINKS["lan"]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_small_device_repairs_at_a_tenth_of_the_link_beside_a_server():
     async with running(2, link=slow_link_of(0, 4), disk_bytes={0: 8 << 20, 1: 256 << 20}) as cluster:
@@ -240,6 +243,7 @@ async def test_small_device_repairs_at_a_tenth_of_the_link_beside_a_server():
         assert 0.08 < sum(map(server.store.size_of, keys)) / elapsed_s / 500_000 < 0.2
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_slow_member_delays_neither_other_members_nor_a_new_ring():
     async with running(3, copies=4, link=slow_link_of(1, 0.2)) as cluster:
@@ -277,6 +281,7 @@ def small_queue(monkeypatch):
         monkeypatch.setattr(module, "KEYS_MAX", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_queue")
 @in_virtual_time
 async def test_copies_beyond_the_queue_arrive_once():
@@ -305,6 +310,7 @@ async def film(camera, count=20):
     return [numbered_key(number).packed for number in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hints_max", [2, 1000])
 @in_virtual_time
 async def test_second_use_replica_declines_only_the_keys_that_it_has_seen(hints_max):
@@ -339,6 +345,7 @@ async def test_returning_server_does_not_send_the_declined_keys(event):
         assert (camera.stats.bytes_in, len(camera.store.disk.tier)) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "copies", "loss"), [(2, 2, "leave"), (3, 2, "crash"), (3, 3, "crash")])
 @in_virtual_time
 async def test_second_use_replica_takes_the_entries_of_a_lost_member(size, copies, loss):

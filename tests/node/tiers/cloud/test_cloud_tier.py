@@ -271,6 +271,7 @@ async def test_persistently_failing_put_is_dropped_without_blocking_others() -> 
         assert not tier.is_failing
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_an_outage_of_hours_takes_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("edgecache.node.tiers.cloud.writer.RETRY_S", 5.0)  # Paused writers poll at this interval.

@@ -308,6 +308,7 @@ async def measure_hit_ratio(tier, images, first_counted, data):
     return np.mean(hits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workload", "ratio_min"),
     [(tier_workloads.playlist, 0.6), (tier_workloads.large_catalog, 0.5), (tier_workloads.kiosk, 0.85)],

@@ -135,6 +135,7 @@ async def test_preallocated_store_stays_healthy_on_full_disk() -> None:
     await store.close()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_enospc_on_write_loses_few_entries() -> None:
     """Simulate a copy-on-write file system such as btrfs, where overwrites need free space."""
@@ -263,6 +264,7 @@ async def test_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 # -- power cuts -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @in_virtual_time
 @pytest.mark.parametrize("seed", [*range(3), *soaked(range(3, 30))])
 async def test_a_power_cut_loses_no_synced_entry(seed: int) -> None:

@@ -158,6 +158,7 @@ async def test_used_bytes_count_features_and_not_files() -> None:
     assert (store.used_bytes, store.file_bytes) == (0, files)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_store_evicts_cold_entries_to_stay_within_capacity() -> None:
     directory = MemoryDirectory()
@@ -175,6 +176,7 @@ async def test_store_evicts_cold_entries_to_stay_within_capacity() -> None:
     await store.close()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_segments_of_unused_size_are_reclaimed() -> None:
     store = await open_store(MemoryDirectory())
@@ -220,6 +222,7 @@ async def test_drain_preserves_entry_contents() -> None:
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *soaked([2, 3])])
 @in_virtual_time
 async def test_a_restart_finds_all_entries_wherever_they_moved(seed: int) -> None:
@@ -333,6 +336,7 @@ async def test_corrupt_history_loses_only_eviction_order() -> None:
     assert reopened.last_error is None
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_smaller_capacity_than_before_keeps_the_newest_segments() -> None:
     directory = MemoryDirectory()

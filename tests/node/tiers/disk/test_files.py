@@ -130,6 +130,7 @@ def test_a_fifo_does_not_block_the_start(tmp_path: Path) -> None:
     directory.close()
 
 
+@pytest.mark.slow
 async def test_real_files_survive_a_restart_and_keep_their_bound(tmp_path: Path) -> None:
     store = await open_real_store(tmp_path)
     for number in range(200):
@@ -171,6 +172,7 @@ def corrupt_files(path: Path, rng: random.Random) -> None:
     rng.choice(files).write_bytes(b"cut short")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(4), *soaked(range(4, 20))])
 async def test_flipped_bits_are_misses_and_never_wrong_features(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -42,6 +42,7 @@ def test_small_catalog_earns_a_reserve_that_outlasts_the_night():
     assert run_days(Cache(), range(5), days=4)[-3:] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_camera_gets_half_of_the_disk_at_once_and_all_of_it_once_the_catalog_is_idle():
     cache = Cache()
     run_days(cache, range(300))
@@ -66,6 +67,7 @@ def test_reserve_yields_to_a_data_set_that_lru_would_hold():
     assert [cache.run_pass(range(1000, 1450)) for _ in range(3)][-1] == 1
 
 
+@pytest.mark.slow
 def test_full_reserve_takes_at_most_half_of_what_indexed_files_leave():
     cache = Cache()
     run_days(cache, range(300))
@@ -125,6 +127,7 @@ class Kiosk:
         return kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(8000,), (500,), (500, 3000, 15_000)])
 @in_virtual_time
 async def test_catalog_stays_whatever_the_sizes_of_its_entries(sizes):
@@ -137,6 +140,7 @@ async def test_repairs_and_plain_lru_reserve_nothing(setting):
     assert await Kiosk().learn(**{setting: False}) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_power_cut", [False, True])
 @in_virtual_time
 async def test_reserve_learns_and_holds_across_restarts(is_power_cut):
@@ -150,6 +154,7 @@ async def test_reserve_learns_and_holds_across_restarts(is_power_cut):
     assert kiosk.measure_catalog() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"capacity_bytes": MIB}, {"entries_max": 100}, {"has_reserve": False}])
 @in_virtual_time
 async def test_reserve_follows_reduced_limits(settings):

@@ -56,6 +56,7 @@ async def fill(count, nbytes=LARGE_BYTES, capacity_bytes=16 * MIB):
     return directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *soaked(range(1, 16))])
 @in_virtual_time
 async def test_power_cut_at_every_step_leaves_what_a_scan_finds(monkeypatch, seed):
@@ -128,6 +129,7 @@ async def test_start_reads_only_the_slots_that_may_have_changed(monkeypatch):
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flip", "truncate"])
 @in_virtual_time
 async def test_damage_anywhere_in_the_file_only_costs_a_scan(damage):
@@ -202,6 +204,7 @@ async def test_log_that_a_killed_process_did_not_sync_is_synced_before_it_is_tru
     await store.close()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_upgrade_of_a_full_store_evicts_nothing_for_a_partial_index_and_then_stays_idle():
     directory = await fill(2200, 900, 2 * MIB)

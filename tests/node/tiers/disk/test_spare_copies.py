@@ -108,6 +108,7 @@ async def test_former_replicas_are_found_behind_a_long_run_of_current_ones():
         assert disk.held() == {*range(2800), *range(3000, 3200)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", list(Role))
 @in_virtual_time
 async def test_eviction_examines_few_entries_however_many_there_are(role):
@@ -123,6 +124,7 @@ async def test_eviction_examines_few_entries_however_many_there_are(role):
         assert disk.questions <= 100 * (2 + spare_copies.RECHECKS_MAX)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_no_replica_is_evicted_beside_a_spare_copy_whatever_changes():
     rng = random.Random(0)

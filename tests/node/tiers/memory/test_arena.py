@@ -62,6 +62,7 @@ class LargePageMapping(mmap.mmap):
         super().madvise(option, start, min(-(-length // self.page) * self.page, len(self) - start))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [4096, 16384, 65536])
 def test_payloads_stay_intact_under_churn(monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     monkeypatch.setattr(mmap, "mmap", type("Mapping", (LargePageMapping,), {"page": page}))
@@ -147,6 +148,7 @@ def test_slot_is_freed_only_when_its_last_view_is_released() -> None:
     arena.check()
 
 
+@pytest.mark.slow
 def test_a_slot_may_be_released_on_another_thread() -> None:
     arena = Arena(MIB)
     for _ in range(200):
@@ -217,6 +219,7 @@ def test_small_payloads_are_compacted() -> None:
     arena.check()
 
 
+@pytest.mark.slow
 def test_space_between_small_entries_is_reused_for_large_ones():
     store = MemoryStore(MIB, LRU(), Arena(MIB))
     for number in range(600):

@@ -123,6 +123,7 @@ def test_relocated_allocations_are_adjacent(page: int) -> None:
     assert moved == [8 * page + index * page // 2 for index in range(4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *soaked(range(2, 8))])
 def test_invariants_hold_after_random_operations(seed: int, page: int) -> None:
     """Check against a byte-level model that allocations never overlap and their pages stay resident."""

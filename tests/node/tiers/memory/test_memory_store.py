@@ -109,6 +109,7 @@ def test_keys_of_image_covers_all_encoders() -> None:
     assert set(store.keys_of_image(own.key.digest)) == {own.key.packed, other.key.packed}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_arena", [False, True])
 def test_invariants_hold_after_random_operations(in_arena: bool) -> None:
     rng = random.Random(1)
@@ -158,6 +159,7 @@ def shaped_template(tokens: int) -> Payload:
 NOISE = np.random.default_rng(0).standard_normal((9000, 64), dtype=np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [[2200], [12], [10, 60, 450], [12, 300, 2200, 9000]])
 def test_a_full_store_uses_its_capacity_whatever_the_sizes(tokens: list[int]) -> None:
     capacity = 6 * MIB
@@ -175,6 +177,7 @@ def test_a_full_store_uses_its_capacity_whatever_the_sizes(tokens: list[int]) ->
     store.check()
 
 
+@pytest.mark.slow
 def test_gaps_between_small_entries_are_used_again() -> None:
     store, rng = MemoryStore(8 * MIB, LFU(), Arena(8 * MIB)), random.Random(1)
     lost = []
