@@ -244,7 +244,8 @@ isolate()
 def test_documented_metrics_exist(running: Running) -> None:
     exported = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
     files = [*PAGES, ROOT / "contributing/cluster.md", ROOT / "packaging/alerts.yaml"]
-    documented = {name for file in files for name in re.findall(r"\bedgecache_[a-z_]+[a-z]\b", file.read_text())}
+    metric_name = re.compile(r"\bedgecache_[a-z_]+[a-z]\b(?!\.pth)")
+    documented = {name for file in files for name in metric_name.findall(file.read_text())}
     assert {name for name in documented if not any(metric.startswith(name) for metric in exported)} == set()
 
 
