@@ -169,7 +169,7 @@ class Run:
         self.record_stall("searching")
 
     def count_unerased(self) -> int:
-        """Return how many of a sample of the embeddings are still in the node's files."""
+        """Count the sampled embeddings that are still in the node's files."""
         codes = [quantize(embedding(number))[0].tobytes() for number in self.sample[:ERASURE_SAMPLE]]
         found = set()
         for path in (self.directory / "data").rglob("*"):

@@ -46,7 +46,7 @@ def name_machine(processor: str, kernel: str, cores: int) -> str:
 
 
 def name_release() -> str:
-    """Return the version, or the commit if the code has changed since that release."""
+    """Return the version, or the commit if the changelog has unreleased changes."""
     if "\n## Unreleased\n" not in (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"):
         return __version__
     commit = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], cwd=ROOT, text=True)
