@@ -242,7 +242,10 @@ isolate()
 
 
 def test_documented_metrics_exist(running: Running) -> None:
-    exported = re.findall(r"^# TYPE (\w+)", running.nodes.running[0].get("/metrics").body.decode(), re.M)
+    node = running.nodes.running[0]
+    for name in "coffee", "rocket":  # A node reports its encode time from the second image on.
+        node.request("POST", "/v1/features", (ROOT / f"docs/photos/{name}.jpg").read_bytes())
+    exported = re.findall(r"^# TYPE (\w+)", node.get("/metrics").body.decode(), re.M)
     files = [*PAGES, ROOT / "contributing/cluster.md", ROOT / "packaging/alerts.yaml"]
     metric_name = re.compile(r"\bedgecache_[a-z_]+[a-z]\b(?!\.pth)")
     documented = {name for file in files for name in metric_name.findall(file.read_text())}
