@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from itertools import cycle, islice, product
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -79,3 +81,26 @@ async def test_congested_replicas_are_asked_last_and_one_at_a_time(has_other_hol
         assert await reader.lookup.get(key) is not None
         await asyncio.sleep(1)
         assert sum(node.stats.bytes_out > 0 for node in replicas) == (0 if has_other_holder else 1)
+
+
+@pytest.mark.parametrize("is_other_sending", [True, False])
+@in_virtual_time
+async def test_arriving_entry_is_requested_again_only_from_an_idle_replica(is_other_sending):
+    link = replace(LINKS["lan"], up_bytes_per_s=1e6)
+    async with Cluster(3, link=lambda index: link) as cluster:
+        await asyncio.sleep(30)
+        reader, *replicas = cluster.nodes
+        keys = (FeatureKey(bytes([number]) * 32, EncoderIdentity.declared("mine", "1")) for number in range(256))
+        wanted, *others = islice((key for key in keys if reader.id not in reader.ring().holders(key.packed)), 3)
+        features = np.random.default_rng(0).standard_normal((3000, 1000), np.float32)
+        for node, key in product(replicas, [wanted, *others]):
+            node.store.put(payloads.encode(features[:100] if key is wanted else features, key))
+        selector = reader.peer_selector
+        first, second = selector.sort_by_cost(selector.holders(wanted.packed))
+        busy = [first] + [second] * 2 * is_other_sending
+        downloads = asyncio.gather(*(selector.get(node, key.packed, 30) for node, key in zip(busy, cycle(others))))
+        await asyncio.sleep(1)
+        selector.get = Mock(wraps=selector.get)
+        assert await reader.lookup.get(wanted) is not None
+        assert [call.args[0] for call in selector.get.call_args_list] == [first] + [second] * (not is_other_sending)
+        assert all(await downloads)
