@@ -192,7 +192,7 @@ class HistoryChecker:
         retired = set(range(len(self._cluster.nodes))).difference(self._fleet.running_devices())
         for name, content in self._fleet.files(without=retired):
             if name in self._fleet.bucket.objects and faults.has_lost_cloud_changes():
-                workload.skip("erasure of an object after all disks failed")
+                workload.skip("erasure of an object after all nodes lost a cloud change")
                 continue
             replaced = values_in(content) - current
             if replaced and replaced <= lost_puts and name in self._fleet.bucket.objects:

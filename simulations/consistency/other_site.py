@@ -102,7 +102,7 @@ class OtherSite:
             if write.value not in self._stored_values():
                 self._workload.report(key, f"removed upload: the bucket has lost {upload}")
             elif self._injector.has_lost_cloud_changes() and None in values and set(values) <= {None, write.value}:
-                self._workload.events["upload hidden after all disks failed"] += 1
+                self._workload.skip("upload of another site after all nodes lost a cloud change")
             elif any(value != write.value for value in values):
                 self._workload.report(key, f"hidden upload: the devices return {values} in place of {upload}")
 
