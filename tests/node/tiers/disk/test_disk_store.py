@@ -370,3 +370,24 @@ async def test_unreadable_segment_is_quarantined(caplog: pytest.LogCaptureFixtur
     assert await reopened.flush(key(99))
     reopened.check()
     await reopened.close()
+
+
+@pytest.mark.parametrize("flushed", ["never", "while queued", "once written"])
+@in_virtual_time
+async def test_miss_of_a_loop_outlasts_the_next_write_only_if_it_is_durable(flushed) -> None:
+    store = await open_store(MemoryDirectory())
+    keys = [key(number)[:32] + bytes(32) for number in range(130)]  # A loop has one encoder.
+    for number in *range(130), *range(10):
+        store.put(keys[number], data(number))
+        await wait_until_written(store)
+    store.put(keys[10], data(10))
+    if flushed == "once written":
+        await wait_until_written(store)
+    if flushed != "never":
+        assert await store.flush(keys[10])
+    await wait_until_written(store)
+    store.put(keys[11], data(11))
+    await wait_until_written(store)
+    assert (keys[10] in store) == (flushed != "never")
+    store.check()
+    await store.close()
