@@ -125,7 +125,8 @@ def _add_weight_files(options: Any, weights: Mapping[str, bytes]) -> None:
     """Make the runtime copy the bytes that were hashed. It would map the files, which `cp` could then change."""
     if not hasattr(options, "add_external_initializers_from_files_in_memory"):
         raise InvalidValue(
-            f"onnxruntime {onnxruntime.__version__} is too old for weights in a separate file: "
+            f"onnxruntime {onnxruntime.__version__} is too old for weights in a separate file. Export the model "
+            "with external_data=False, or upgrade the runtime, which needs Python 3.11 or later: "
             f"{install_command('onnx')} --upgrade"
         )
     contents = list(weights.values())

@@ -4,6 +4,7 @@ from hashlib import sha256
 
 import numpy as np
 import onnx
+import onnxruntime
 import pytest
 from edgecache.encoder.runtimes.onnx_graph import OnnxGraph
 from edgecache.protocol.errors import InvalidValue
@@ -11,6 +12,11 @@ from onnx import helper, numpy_helper
 
 WIDTH = 4096
 ONES = np.ones(WIDTH, np.float32)
+LOADER = "add_external_initializers_from_files_in_memory"
+
+needs_loader = pytest.mark.skipif(
+    not hasattr(onnxruntime.SessionOptions, LOADER), reason="this onnxruntime is too old, as on Python 3.10"
+)
 
 
 def save(path, gain=2, **options):
@@ -34,6 +40,13 @@ def test_single_file_keeps_its_digest(tmp_path):
     assert OnnxGraph.from_file(path, 1)[1] == sha256(path.read_bytes()).digest()
 
 
+def test_old_runtime_refuses_separate_weights_and_names_both_remedies(tmp_path, monkeypatch):
+    monkeypatch.delattr(onnxruntime.SessionOptions, LOADER, raising=False)
+    with pytest.raises(InvalidValue, match=r"too old.*external_data=False.*Python 3\.11.*--upgrade"):
+        OnnxGraph.from_file(save(tmp_path / "m.onnx", location="weights"), 1)
+
+
+@needs_loader
 @pytest.mark.parametrize(
     "options",
     [
@@ -54,6 +67,7 @@ def test_new_weights_change_the_digest_but_not_the_running_model(options, tmp_pa
     np.testing.assert_array_equal([old.run(ONES)[0], new.run(ONES)[0]], [3 * ONES, 6 * ONES])
 
 
+@needs_loader
 def test_links_of_the_hub_cache_are_followed(tmp_path):
     path = save(tmp_path / "models--org--name/snapshots/commit/onnx/m.onnx", location="weights")
     _, digest = OnnxGraph.from_file(path, 1)
@@ -66,7 +80,12 @@ def test_links_of_the_hub_cache_are_followed(tmp_path):
 
 @pytest.mark.parametrize(
     ("location", "message"),
-    [("../data", "outside"), ("linking", "outside"), ("missing", "no such file"), ("shorter", "cannot be loaded")],
+    [
+        ("../data", "outside"),
+        ("linking", "outside"),
+        ("missing", "no such file"),
+        pytest.param("shorter", "cannot be loaded", marks=needs_loader),
+    ],
 )
 def test_unusable_weights_are_refused_by_name(location, message, tmp_path):
     path = save(tmp_path / "model/m.onnx", location="weights")
