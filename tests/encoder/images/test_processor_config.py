@@ -3,10 +3,11 @@
 import json
 
 import pytest
-import transformers
 from edgecache.encoder.images.preprocessing import parse_preprocessing
 from edgecache.encoder.images.processor_config import CLASS_DEFAULTS, read_preprocessing
 from edgecache.protocol.errors import InvalidValue
+
+transformers = pytest.importorskip("transformers")
 
 SETTINGS = [
     {},

@@ -7,7 +7,7 @@ import random
 import sys
 
 import pytest
-from edgecache.node.tiers.disk import disk_store, entry_table, segments
+from edgecache.node.tiers.disk import disk_store, entry_table, files, segments
 from edgecache.node.tiers.disk.files import RealDirectory
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -95,5 +95,6 @@ def test_nowait_read_declines_uncached_and_partial_data(tmp_path, monkeypatch):
     def would_block(*_):
         raise BlockingIOError(errno.EAGAIN, "not cached")
 
+    monkeypatch.setattr(files, "_NOWAIT", 8)  # Without the flag, as on conda's Python, the C extension would read.
     monkeypatch.setattr(os, "preadv", would_block)
     assert file.read_nowait(4, 4) is None
