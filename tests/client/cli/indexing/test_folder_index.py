@@ -147,9 +147,9 @@ async def test_put_warns_about_evicted_images(run, cluster, serve, tmp_path, mon
 
 @pytest.mark.slow
 async def test_index_that_does_not_fit_fails_but_is_still_pruned(run, cluster, serve, tmp_path):
-    small = await cluster.start("small", memory_bytes=16 << 10)
+    small = await cluster.start("small", memory_bytes=128 << 10)  # It holds the images in flight.
     url = (await serve(small)).make_url("")
-    for number in range(60):
+    for number in range(400):
         write(tmp_path / f"{number}.jpg", str(number))
     status, output, errors = await run("put", "--label", "--prune", tmp_path, "--url", url)
     assert (status, "were evicted" in errors, "prune" in (output + errors).lower()) == (1, True, True)
