@@ -121,7 +121,9 @@ def test_disk_hits_need_no_http(nodes, monkeypatch) -> None:
         assert client.put_many(items, exact=True, durable=True) == [1] * len(items)
         monkeypatch.delattr(HttpTransport, "request")
         hits = [client.get(digest) for digest, _ in items]
-        assert [client.get(items[0][0]).source for _ in range(2)] == ["disk", "memory"]  # A second hit promotes.
+        # Only a quick second hit is sure to promote the entry, and more than fits has been read since its last one.
+        first, _, third = (client.get(items[0][0]).source for _ in range(3))
+        assert (first, third) == ("disk", "memory")
     assert all(np.array_equal(hit.array, values) for hit, (_, values) in zip(hits, items, strict=True))
     assert sum(hit.source == "disk" for hit in hits) >= 4
 
