@@ -326,7 +326,8 @@ class _MdnsEndpoint:
         """
         self._mdns = AsyncZeroconf(interfaces=[self.local.address], ip_version=IPVersion.V4Only)
         engine = self._mdns.zeroconf.engine
-        await self._mdns.zeroconf.async_wait_for_start()
+        # On Python 3.10, this call swallows a cancellation, so the caller would outlive its timeout.
+        await aio.shield(self._mdns.zeroconf.async_wait_for_start())
         if not engine.senders:
             raise OSError("could not open a multicast socket")
         for reader in engine.readers:

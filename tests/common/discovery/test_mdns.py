@@ -6,7 +6,7 @@ import asyncio
 import random
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -273,6 +273,21 @@ async def test_a_node_is_quiet_while_nothing_changes(monkeypatch: pytest.MonkeyP
     assert 30 <= eth.sent[-1][1] - changed_at <= 66
     assert eth.sent[-1][0] == "query"
     await mdns.stop()
+
+
+@in_virtual_time
+async def test_search_ends_in_time_if_zeroconf_is_still_starting(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def start_like_on_python_3_10() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(2)
+
+    eth = FakeZeroconf()
+    eth.async_wait_for_start = start_like_on_python_3_10
+    for name in "AsyncZeroconf", "AsyncServiceBrowser":
+        monkeypatch.setattr(discovery, name, lambda *_, **__: eth)
+    async with aio.timeout(1.5):
+        assert await browse_nodes(1, settle_s=0.25, available=[ETH]) == []
+    await asyncio.sleep(1)
 
 
 async def test_browse_without_interfaces_finds_nothing() -> None:
