@@ -62,11 +62,12 @@ def test_week_of_edits_a_growing_data_set_and_a_new_container(devices):
     laptop.write("embed.py", PROGRAM.format(version=2, width=WIDTH, comment="Smaller"))
     assert run(laptop, SAMPLE) == (0, WIDTH, [])
 
-    # Wednesday: the whole data set does not fit, and every epoch still hits most of what does.
+    # Wednesday: the whole data set does not fit, and every epoch still hits most of what does. The sample has been
+    # reused, so the disk takes it for a catalog. When it first returns, each of its entries may displace another.
     run(laptop, DATA_SET)
-    for _ in range(3):
+    for displaced in SAMPLE, 0, 0, 0:
         hits, width, [warning] = run(laptop, DATA_SET)
-        assert hits >= 0.8 * BUDGET_MIB * 1024**2 / (4 * WIDTH)
+        assert hits >= 0.8 * BUDGET_MIB * 1024**2 / (4 * WIDTH) - displaced
         assert f"full at {BUDGET_MIB} MiB" in warning
 
     # Thursday: the warning's setting applies to the running node, and is remembered by the next one.
