@@ -278,12 +278,15 @@ async def browse_nodes(
 
     addresses = addresses_to_announce("0.0.0.0", list_interface_addresses() if available is None else available)
     endpoints = [_MdnsEndpoint(local, on_record) for local in addresses]
+    deadline = asyncio.get_running_loop().time() + timeout_s
     try:
         with contextlib.suppress(TimeoutError):
-            async with aio.timeout(timeout_s):
+            async with aio.timeout_at(deadline):
                 for endpoint in endpoints:
                     with contextlib.suppress(*_MDNS_ERRORS):
                         await endpoint.open(None)
+            # On Python 3.10, zeroconf swallows a cancellation while it starts, which uses up the timeout above.
+            async with aio.timeout_at(deadline):
                 if settle_s is not None:
                     await first.wait()
                 await asyncio.sleep(timeout_s if settle_s is None else settle_s)
@@ -326,8 +329,7 @@ class _MdnsEndpoint:
         """
         self._mdns = AsyncZeroconf(interfaces=[self.local.address], ip_version=IPVersion.V4Only)
         engine = self._mdns.zeroconf.engine
-        # On Python 3.10, this call swallows a cancellation, so the caller would outlive its timeout.
-        await aio.shield(self._mdns.zeroconf.async_wait_for_start())
+        await self._mdns.zeroconf.async_wait_for_start()
         if not engine.senders:
             raise OSError("could not open a multicast socket")
         for reader in engine.readers:

@@ -287,7 +287,6 @@ async def test_search_ends_in_time_if_zeroconf_is_still_starting(monkeypatch: py
         monkeypatch.setattr(discovery, name, lambda *_, **__: eth)
     async with aio.timeout(1.5):
         assert await browse_nodes(1, settle_s=0.25, available=[ETH]) == []
-    await asyncio.sleep(1)
 
 
 async def test_browse_without_interfaces_finds_nothing() -> None:
