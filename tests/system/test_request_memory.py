@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import base64
+import http.client
 import io
 import json
 import re
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
@@ -102,9 +105,15 @@ def send_concurrently(node: RunningNode, route: str, body: bytes, clients: int, 
 
     def send(number: int) -> int:
         parts: Any = [body, f"{label} {clients} {number}".encode()] if route.partition("?")[0] == ENCODE else [body]
-        headers = {} if "chunked" in label else {"Content_Length": str(sum(map(len, parts)))}
-        headers |= {"Content_Type": UNBOUND_BATCH} if route == BATCH_PUT else {}
-        return node.request(method, path.format(digest=f"{number:064x}"), parts, **headers).status
+        headers = {} if "chunked" in label else {"Content-Length": str(sum(map(len, parts)))}
+        headers |= {"Content-Type": UNBOUND_BATCH} if route == BATCH_PUT else {}
+        with closing(http.client.HTTPConnection(urlsplit(node.url).netloc, timeout=30)) as connection:
+            # aiohttp discards a refused body for only 10 s, which may be too short on a busy machine.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                connection.request(method, path.format(digest=f"{number:064x}"), parts, headers)
+            response = connection.getresponse()
+            response.read()
+            return response.status
 
     process = Path(f"/proc/{node.process.pid}")
     (process / "clear_refs").write_text("5")  # Resets the peak.
