@@ -9,7 +9,6 @@ and those of its weight files.
 from __future__ import annotations
 
 import logging
-import re
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
@@ -29,8 +28,10 @@ from ..images.processor_config import (
     parse_with_defaults,
     read_settings,
 )
+from ..naming import derive_name
 from ..runtimes import Array
 from ..runtimes.onnx_graph import OnnxGraph
+from ..spec import Kind, Spec
 from .image_encoder import ImageEncoder
 from .onnx_seal import SEAL_KEY, read_seal
 
@@ -69,7 +70,7 @@ def load(source: str, threads: int) -> ImageEncoder:
     shape = _probe_shape(tower, graph, preprocessing)
     _log_output(path, graph, output, shape)
     fingerprint = original or compute_fingerprint([(path.name, digest)], preprocessing, shape)
-    name = metadata.name if metadata else "onnx:" + re.sub(r"[^!-?A-~]", "-", path.stem)
+    name = metadata.name if metadata else derive_name(Spec(Kind.ONNX, source))
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
     encoder = ImageEncoder(Description(identity, shape), preprocessing, tower)
     encoder.runtime, encoder.device = "onnx", "cpu" if graph.providers[0] == "CPUExecutionProvider" else "cuda"

@@ -5,7 +5,6 @@ The file holds float16 weights, and its header holds the architecture and prepro
 
 from __future__ import annotations
 
-import re
 from dataclasses import asdict
 from hashlib import sha256
 from pathlib import Path
@@ -17,9 +16,11 @@ import torch
 from safetensors import SafetensorError
 
 from ...protocol.errors import InvalidValue
-from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
+from ...protocol.keys import EncoderIdentity
 from ..description import Description, compute_fingerprint
 from ..images.preprocessing import Preprocessing
+from ..naming import derive_name
+from ..spec import Kind, Spec
 from .torch_encoder import TorchEncoder, check_finite_weights
 from .vit import VisionTransformer, VitShape
 
@@ -42,8 +43,7 @@ def load(source: str) -> TorchEncoder:
         )
     shape = model.shape.extra_tokens + model.shape.grid_side**2, model.shape.dim
     fingerprint = compute_fingerprint([(path.name, sha256(data).digest())], preprocessing, shape)
-    name = "vit:" + re.sub(r"[^!-?A-~]", "-", path.stem)
-    identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], "local", fingerprint)
+    identity = EncoderIdentity(derive_name(Spec(Kind.VIT, source)), "local", fingerprint)
     return TorchEncoder(Description(identity, shape), preprocessing, model)
 
 

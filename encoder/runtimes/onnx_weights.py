@@ -29,18 +29,22 @@ _FIXED_BYTES = {1: 8, 5: 4}  # By wire type.
 _VARINT_BYTES_MAX = 10
 
 
+def list_weight_names(file: BinaryIO) -> list[str]:
+    """Return the sorted names of the files in which the model in `file` keeps weights."""
+    try:
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as model:
+            return sorted(set(_find_locations(model, slice(0, len(model)), "model")))
+    except (ValueError, LookupError, RecursionError):  # The runtime explains what is wrong with the file.
+        return []
+
+
 def read_weight_files(path: Path, file: BinaryIO) -> dict[str, bytes]:
     """Return the content of each file that the model names, sorted by name. `file` is `path`, opened.
 
     Raises `InvalidValue` if one is unreadable or outside the model's directory.
     """
-    try:
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as model:
-            names = set(_find_locations(model, slice(0, len(model)), "model"))
-    except (ValueError, LookupError, RecursionError):  # The runtime explains what is wrong with the file.
-        return {}
     contents = {}
-    for name in sorted(names):
+    for name in list_weight_names(file):
         try:
             contents[name] = _locate(path, name).read_bytes()
         except (OSError, ValueError, RuntimeError) as error:
