@@ -84,7 +84,7 @@ class EncoderOverloaded(EncoderBusy):
 
 
 class StaysHere(EncoderUnavailable):
-    """This node cannot encode the image and is not allowed to forward it to another node."""
+    """This node cannot serve the request, and neither it nor the client may take the request to another node."""
 
 
 class ClusterOverloaded(EncoderOverloaded, StaysHere):

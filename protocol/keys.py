@@ -120,6 +120,11 @@ class EncoderIdentity:
         """Return `VERSION~PREFIX` with `digits` fingerprint digits, to distinguish encoders with the same version."""
         return f"{self.version}~{self.fingerprint.hex()[:digits]}"
 
+    @property
+    def exact_version(self) -> str:
+        """The version that selects this encoder on every node. It has a fingerprint unless the encoder is declared."""
+        return self.version if self.is_declared else self.version_with(FINGERPRINT_DIGITS_MIN)
+
     def is_spelled(self, text: str) -> bool:
         """Return whether `text` is `VERSION~PREFIX` for this encoder, with at least 8 fingerprint digits."""
         match = _WITH_FINGERPRINT.fullmatch(text)

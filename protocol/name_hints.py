@@ -1,4 +1,7 @@
-"""Predicts the name of an encoder from its spec, so that requests for other encoders do not wait while it loads."""
+"""Guesses the name of a loading encoder from its spec, so that requests for other encoders do not wait for it.
+
+A node needs this only for exports and custom encoders. A client also needs it for the other models of a node of 0.9.0.
+"""
 
 from __future__ import annotations
 

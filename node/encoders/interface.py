@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 from ..lookup.encoder_queue import Encoder
 
 if TYPE_CHECKING:
+    from ...common.model_source import ModelSource
     from ...protocol.keys import EncoderIdentity
 
 
@@ -24,6 +25,10 @@ class LocalEncoder(Encoder, Protocol):
     @property
     def spec(self) -> str:
         """The value of `--encoder`, which labels the encoder even if it has never loaded."""
+
+    @property
+    def source(self) -> ModelSource:
+        """What is certain about the model before it has loaded."""
 
     @property
     def known(self) -> EncoderDescription | None:

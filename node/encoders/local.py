@@ -14,9 +14,13 @@ from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
 from ...common.tasks import spawn
+from ...common.version import VERSION
 from ...protocol.errors import EncoderUnavailable
 from ...protocol.name_hints import can_have_name, mentions
+from ..validity.versions.errors import WeightsUnknown, format_names
 from ..validity.versions.refusals import FILE_NAME_RULE, spell
+from ..validity.versions.unloaded import UnloadedEncoder, list_possible_versions
+from ..validity.versions.weight_history import LastLoad
 from .standby import StandbyEncoder
 
 if TYPE_CHECKING:
@@ -25,7 +29,7 @@ if TYPE_CHECKING:
     from ...protocol.keys import EncoderIdentity
     from ..lookup.encoder_queue import EncoderQueue
     from ..tiers.memory.pressure import MemoryReading
-    from ..validity.versions.registry import EncoderRegistry
+    from ..validity.versions.versions import Versions
     from .interface import LocalEncoder, SecondaryEncoder
 
 # An encoder whose name is unknown delays requests that are probably not for it until at most this long after it starts
@@ -45,7 +49,7 @@ class LocalEncoders:
         default: LocalEncoder | None,
         secondary: Sequence[SecondaryEncoder],
         queues: Mapping[LocalEncoder, EncoderQueue],
-        registry: EncoderRegistry,
+        versions: Versions,
         read_memory: Callable[[], MemoryReading] | None,
     ) -> None:
         """Of several `secondary` encoders with the same name, requests get the first."""
@@ -54,14 +58,18 @@ class LocalEncoders:
         self._default = default if self.standby is None else None
         self._secondary = secondary
         self._queues = queues
-        self._registry = registry
+        self._registry = versions.registry
+        self._table = versions.table
         self._read_memory = read_memory
         self._all: list[LocalEncoder] = [*([] if self._default is None else [self._default]), *secondary]
         self._unidentified = list(self._all)
         self._secondary_queues: dict[bytes, EncoderQueue] = {}
         self._loads: dict[LocalEncoder, asyncio.Task[None]] = {}
         self._wait_until: dict[LocalEncoder, float] = {}
-        registry.history.is_loading = bool(self._unidentified)
+        self._last_identities: dict[LocalEncoder, EncoderIdentity] = {}
+        self._needs_record = [encoder for encoder in self._all if encoder.known is None]
+        self._refused: list[EncoderIdentity] = []
+        self._recall_last_loads()
         self._register_identified()
 
     def activate_standby(self) -> None:
@@ -94,20 +102,48 @@ class LocalEncoders:
                 await self._wait_for({encoder: False}, lambda: False)
         if self._default is not None:
             try:
-                await self.default_identity()
+                await self._default.describe()
+                self._register_identified()
             except EncoderUnavailable as error:
                 _log.error("this node cannot encode images%s: %s", " by default" if self._secondary else "", error)
 
     async def default_identity(self) -> EncoderIdentity | None:
         """Return the default encoder's identity, or None if the node has no encoder.
 
-        Waits for the model to load if necessary. Raises `EncoderUnavailable` if loading fails.
+        Waits for the model to load if necessary. Raises `WeightsUnknown` with the load's error if that fails.
         """
-        if self._default is None:
-            return None
-        description = await self._default.describe()
-        self._register_identified()
+        return None if self._default is None else await self._wait_for_identity(self._default)
+
+    async def wait_for_weights(self, spec: str) -> None:
+        """Wait until the encoder `spec` has loaded. Raises `WeightsUnknown` with the load's error if that fails."""
+        for encoder in self._unidentified:
+            if encoder.spec == spec:
+                await self._wait_for_identity(encoder)
+                return
+
+    async def _wait_for_identity(self, encoder: LocalEncoder) -> EncoderIdentity:
+        try:
+            description = await encoder.describe()
+        except EncoderUnavailable as error:
+            reason = str(error)
+            if earlier := self._list_earlier_weights(encoder):
+                names = format_names(earlier, " or ")
+                reason = f"{reason.rstrip('.')}. To read the entries of earlier weights, ask for the encoder {names}"
+            raise WeightsUnknown(encoder.spec, reason, error.retry_after_s) from None
+        if self._unidentified:
+            self._register_identified()
         return description.identity
+
+    def _list_earlier_weights(self, encoder: LocalEncoder) -> list[str]:
+        """Return the NAME@VERSION that selects the last weights of `encoder`, or else each that may have been those."""
+        if encoder.source.is_unchanged:
+            return []
+        if encoder in self._last_identities:
+            earlier = [self._last_identities[encoder]]
+        else:
+            earlier = self._registry.node_encoders(encoder.source.name or "")
+        accepted = filter(self._table.is_current, earlier)
+        return [f"{each.name}@{each.exact_version}" for each in accepted]
 
     async def identify(self, name: str, version: str | None = None, *, is_patient: bool = False) -> None:
         """Wait until this node runs an encoder called `name`, or none of those that are loading can be it.
@@ -144,11 +180,11 @@ class LocalEncoders:
             return {}
         candidates = {}
         for encoder in self._unidentified:
-            if not can_have_name(encoder.spec, name):
-                continue
-            if mentions(encoder.spec, name):
+            is_expected = name in self._describe_unloaded(encoder).versions
+            is_possible = encoder.source.may_name_itself and can_have_name(encoder.spec, name)
+            if is_expected or (is_possible and mentions(encoder.spec, name)):
                 candidates[encoder] = is_patient or not self._secondary
-            else:  # After a restart, the disk or the members know the encoder's name.
+            elif is_possible:  # After a restart, the disk or the members know the encoder's name.
                 candidates[encoder] = is_patient and self._registry.has_name(name)
         return candidates
 
@@ -181,10 +217,14 @@ class LocalEncoders:
 
     def _register_identified(self) -> None:
         """Register the identities that have become known since the last call."""
-        if all(encoder.known is None for encoder in self._unidentified):
-            return
+        identified = [encoder for encoder in self._unidentified if encoder.known is not None]
         self._unidentified = [encoder for encoder in self._unidentified if encoder.known is None]
-        self._registry.history.is_loading = bool(self._unidentified)
+        self._registry.set_unloaded([self._describe_unloaded(encoder) for encoder in self._unidentified])
+        if not identified:
+            return
+        for encoder in identified:
+            if encoder in self._needs_record:
+                self._record_load(encoder)
         registered = list(self._registry.local)
         if self._default is not None and (known := self._default.known) is not None:
             self._registry.set_local(known.identity, known.shape)
@@ -207,17 +247,63 @@ class LocalEncoders:
                     FILE_NAME_RULE,
                 )
 
+    # -- the last load ------------------------------------------------------------------------------------------
+
+    def _recall_last_loads(self) -> None:
+        specs = [encoder.spec for encoder in self._all]
+        for encoder in self._needs_record:
+            if (load := self._registry.history.find_last_load(encoder.spec, specs)) is None:
+                continue
+            self._last_identities[encoder] = load.to_identity()
+            if load.release == VERSION:  # A release can correct a fingerprint.
+                encoder.source.compare(load.snapshot)
+
+    def _record_load(self, encoder: LocalEncoder) -> None:
+        assert encoder.known is not None
+        identity = encoder.known.identity
+        load = LastLoad(
+            encoder.spec,
+            identity.name,
+            identity.version,
+            identity.fingerprint,
+            release=VERSION,
+            snapshot=encoder.source.snapshot,
+            has_named_itself=identity.name != encoder.source.name,
+        )
+        self._registry.record_load(load, [each.spec for each in self._all])
+
+    def _describe_unloaded(self, encoder: LocalEncoder) -> UnloadedEncoder:
+        last = self._last_identities.get(encoder)
+        source = encoder.source
+        has_lost_download = last is not None and source.version is None
+        return UnloadedEncoder(
+            encoder.spec,
+            position=self._all.index(encoder),
+            is_default=encoder is self._default,
+            versions=list_possible_versions(source, last),
+            identity=last if source.is_unchanged else None,
+            is_defined_by_hub=source.is_defined_by_hub and not has_lost_download,
+        )
+
     # -- upkeep -------------------------------------------------------------------------------------------------
 
     def poll(self) -> None:
-        """Notice encoders that loaded on a retry, and unload the longest idle one if memory is short.
+        """Notice encoders that loaded on a retry or were refused, and unload the longest idle one if memory is short.
 
         Call this every second.
         """
         self._register_identified()
+        self._log_refusals()
         idle = [encoder for encoder in self._secondary if encoder.idle_for_s >= PRESSURE_IDLE_S_MIN]
         if idle and self._read_memory is not None and self._read_memory().is_short:
             max(idle, key=lambda encoder: encoder.idle_for_s).unload()
+
+    def _log_refusals(self) -> None:
+        refused = [own for own in self._registry.local if not self._table.is_current(own)]
+        for own in refused:
+            if own not in self._refused and (explanation := self._table.explain_identity(own)) is not None:
+                _log.warning("the cluster refuses one of this node's encoders. %s. %s", *explanation)
+        self._refused = refused
 
     async def close(self) -> None:
         await asyncio.gather(*(encoder.close() for encoder in self._all))

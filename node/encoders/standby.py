@@ -21,6 +21,7 @@ class StandbyEncoder:
         assert encoder.known is not None
         self.identity = encoder.known.identity
         self.spec = encoder.spec
+        self.source = encoder.source
         self.is_active = False
         self._encoder = encoder
 

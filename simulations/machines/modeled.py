@@ -23,6 +23,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from ...common.model_source import ModelSource
 from ...node.eviction.policy import NO_HINTS, EvictionHints, EvictionPolicy
 from ...node.tiers.memory import arena
 from ...node.tiers.memory.memory_store import HeapAllocator, MemoryStore
@@ -249,6 +250,7 @@ class SimulatedEncoder(ABC):
         self.known = description
         self.lanes = lanes
         self.spec = description.identity.name
+        self.source = ModelSource()
         self.encode_s = encode_s
         self.encoded: list[bytes] = []
         """The image, or its digest, of each completed encode."""

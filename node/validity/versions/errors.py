@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....protocol.errors import EdgeCacheError, InvalidValue
+from ....protocol.errors import EdgeCacheError, InvalidValue, StaysHere
 from ....protocol.keys import EncoderIdentity
 
 
@@ -18,6 +18,14 @@ class AmbiguousEncoder(InvalidValue):
     def __init__(self, message: str, candidates: Sequence[EncoderIdentity]) -> None:
         super().__init__(message)
         self.candidates = tuple(candidates)
+
+
+class WeightsUnknown(StaysHere):
+    """A request means this node's encoder `spec`, which has not loaded, so no other node can tell what it means."""
+
+    def __init__(self, spec: str, reason: str = "", retry_after_s: float = 1.0) -> None:
+        super().__init__(reason or f"encoder {spec} has not loaded: see edgecache status", retry_after_s)
+        self.spec = spec
 
 
 class StaleVersion(EdgeCacheError):

@@ -7,7 +7,7 @@ stores its features.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ....protocol.errors import InvalidValue
@@ -18,10 +18,11 @@ from ....protocol.messages import CONVERTS, ENCODERS_MAX, HOLDS, RUNS, RUNS_SECO
 from ....protocol.pooling import get_text_shape
 from .errors import DimensionMismatch
 from .feature_dimensions import RUN_WEIGHT, UNKNOWN, FeatureDimensions
-from .weight_history import WeightHistory
+from .weight_history import LastLoad, WeightHistory
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
+    from .unloaded import UnloadedEncoder
 
 
 IDENTITIES_MAX = 256  # One query must be able to name them all (`KEYS_MAX`).
@@ -68,6 +69,8 @@ class EncoderRegistry:
         """This node's default encoder."""
         self.local: list[EncoderIdentity] = []
         """The encoders that this node runs, in order of preference, starting with its default."""
+        self.unloaded: Sequence[UnloadedEncoder] = ()
+        """This node's other encoders, in the same order."""
         self.history = WeightHistory()
         self.in_use: Usage | None = None
         self.put_listeners: list[Callable[[EncoderIdentity], None]] = []
@@ -96,6 +99,30 @@ class EncoderRegistry:
         self._register_local()
         for identity in shapes:
             self._mark_secondary(identity.digest)
+
+    def set_unloaded(self, unloaded: Sequence[UnloadedEncoder]) -> None:
+        self.history.is_loading = bool(unloaded)
+        if tuple(unloaded) != self.unloaded:
+            self.unloaded = tuple(unloaded)
+            self._revision.record_local_change()
+
+    def record_load(self, load: LastLoad, configured: Collection[str]) -> None:
+        """Remember a load for the next start. See `WeightHistory.record_load`."""
+        if self.history.record_load(load, configured):
+            self._revision.record_shared_change()  # Only such a change is saved.
+
+    def list_configured(self) -> Sequence[EncoderIdentity | UnloadedEncoder]:
+        """Return all of this node's encoders in order of preference, each as its identity if that is certain."""
+        if not self.unloaded:
+            return self.local
+        configured: list[EncoderIdentity | UnloadedEncoder] = list(self.local)
+        for each in self.unloaded:
+            configured.insert(each.position, each.identity or each)
+        return configured
+
+    def is_configured(self, name: str) -> bool:
+        """Return whether one of this node's encoders has `name`, or is expected to once it has loaded."""
+        return any(own.name == name for own in self.local) or any(name in own.versions for own in self.unloaded)
 
     def _register_local(self) -> None:
         shapes = {**({} if self.own is None else {self.own: self._own_shape}), **self._secondary}

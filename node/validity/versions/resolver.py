@@ -2,6 +2,9 @@
 
 A request may omit the encoder name, the version or both. Resolution yields exactly one identity, or raises an error
 that lists the candidates. While members run several versions of one model, a read picks one of them, but a write fails.
+
+A request for one of this node's own encoders means the weights that the node is configured with, unless an invalidation
+refused them. Every route relies on this module for that rule, also while those weights have not loaded.
 """
 
 from __future__ import annotations
@@ -10,10 +13,12 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from ....common.bounded_dict import BoundedDict
+from ....protocol.api import OwnWeights
 from ....protocol.function_encoders import belongs_to_version, function_encoder, holds_calls, holds_image_results
 from ....protocol.keys import UNNAMED, VERSION_USUAL, EncoderIdentity, without_fingerprint
-from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, format_names
+from .errors import LISTED_NAMES_MAX, AmbiguousEncoder, StaleVersion, UnknownEncoder, WeightsUnknown, format_names
 from .registry import EncoderRegistry, Revision
+from .unloaded import UnloadedEncoder
 from .version_table import VersionTable
 
 SUBSTRING_CHARS_MIN = 4  # The shortest substring that yields a suggestion, such as `tiny` for `edgecache/tiny`.
@@ -40,6 +45,7 @@ class EncoderResolver:
             AmbiguousEncoder: If several encoders match.
             UnknownEncoder: If no encoder matches.
             StaleVersion: If a different version is current.
+            WeightsUnknown: If one of this node's encoders must load first.
         """
         return self._choose(self._find_candidates(name, version, declare))
 
@@ -82,7 +88,73 @@ class EncoderResolver:
         if name is None and declare:
             return [self._declare_unnamed(version)]
         if name is None:
-            name = self._registry.own.name if self._registry.own is not None else self._default_name()
+            name = self.find_own_default_name() or self._default_name()
+        if (unloaded := self.find_unloaded(name, version)) is None:
+            return self._find_known(name, version, declare)
+        if not unloaded.is_defined_by_hub:
+            raise WeightsUnknown(unloaded.spec)
+        if declare or self._table.current_version(name) is None:
+            version = unloaded.versions[name]
+        candidates = self._find_known(name, version, declare)
+        if declare and candidates[0].is_declared:  # No member has loaded the model either.
+            raise WeightsUnknown(unloaded.spec)
+        return candidates
+
+    def find_own_default_name(self) -> str | None:
+        """Return the name of this node's default encoder, if it has one. Raises `WeightsUnknown` if that is unknown."""
+        if self._registry.own is not None:
+            return self._registry.own.name
+        for each in self._registry.unloaded:
+            if each.is_default:
+                if each.name is None:
+                    raise WeightsUnknown(each.spec)
+                return each.name
+        return None
+
+    def find_unloaded(self, name: str, version: str | None) -> UnloadedEncoder | None:
+        """Return the encoder of this node that a request means, if its identity is uncertain until it has loaded."""
+        if not self._registry.unloaded:
+            return None
+        for own in self._registry.list_configured():
+            if isinstance(own, UnloadedEncoder):
+                if own.is_meant_by(name, version):
+                    return own
+            elif own.name == name and version in (None, own.version) and self._table.is_current(own):
+                break
+        return None
+
+    def list_own_weights(self) -> list[OwnWeights]:
+        """Return what the names of this node's encoders mean, for its clients to tell other nodes."""
+        accepted: list[OwnWeights] = []
+        refused: list[OwnWeights] = []
+        for own in self._registry.list_configured():
+            if isinstance(own, UnloadedEncoder):
+                for name, version in own.versions.items():
+                    if not own.is_defined_by_hub:
+                        accepted.append(OwnWeights(name, version, None))
+                    elif version is not None:
+                        accepted.append(OwnWeights(name, version, version))
+                continue
+            weights = accepted if self._table.is_current(own) else refused
+            weights.append(OwnWeights(own.name, None if own.is_declared else own.version, own.exact_version))
+        return accepted + refused
+
+    def list_trainings(self, name: str, version: str | None) -> list[EncoderIdentity]:
+        """Return the weights that nodes have run under `name` and a plain `version`, and that may have entries.
+
+        Those of retired weights may be in the cloud, unless an invalidation has deleted them.
+        """
+        registry = self._registry
+        known = registry.known()
+        trainings = []
+        for each in registry.all_identities():
+            is_match = each.name == name and version in (None, each.version) and registry.was_run_by_a_node(each)
+            if is_match and (each in known or self._table.is_current(each)):
+                trainings.append(each)
+        return trainings
+
+    def _find_known(self, name: str, version: str | None, declare: bool) -> list[EncoderIdentity]:
+        """Do what `_find_candidates` does, for a request that need not wait for a load."""
         if version is None:
             return self._find_by_name(name, declare)
         if declare or not self._may_be_new_weights(name, version):
@@ -119,8 +191,8 @@ class EncoderResolver:
         weights, so they must not be stored as those of the new ones.
         """
         refused = None
-        for own in self._registry.local:
-            if own.name == name and version in (None, own.version):
+        for own in self._registry.list_configured():
+            if isinstance(own, EncoderIdentity) and own.name == name and version in (None, own.version):
                 if self._table.is_current(own):
                     return own
                 refused = own

@@ -67,6 +67,10 @@ class VersionTable:
         if not self.is_current(identity):
             self.check_current(identity.name, self._version_of(identity), is_write=is_write)
 
+    def explain_identity(self, identity: EncoderIdentity) -> tuple[str, str] | None:
+        """Return the reason and remedy if `identity` is refused."""
+        return self._explain(identity.name, self._version_of(identity))
+
     def _version_of(self, identity: EncoderIdentity) -> str:
         return spell(identity) if self.fingerprints.is_refused(identity) else self._registry.version_of(identity)
 

@@ -1,4 +1,4 @@
-"""Remembers which weights replaced which on this device. This module does no I/O.
+"""Remembers which weights this device has loaded, and which replaced which. This module does no I/O.
 
 Retrained weights and an unrelated model with the same file name both appear as another fingerprint of one version. Only
 a device that ran one and then the other is evidence of an upgrade, which an invalidation may complete on other devices.
@@ -6,7 +6,7 @@ a device that ran one and then the other is evidence of an upgrade, which an inv
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -15,6 +15,27 @@ from ....protocol.keys import EncoderIdentity
 from ....protocol.messages import MAY_RUN, PREDECESSOR, SUCCESSOR
 
 HISTORY_NAMES_MAX = 64
+# These keep the file within the 256 KiB that 0.9.0 reads. Without a record, requests wait for the next load.
+LAST_LOADS_MAX = 32
+LAST_LOAD_BYTES_MAX = 4096
+
+
+class LastLoad(msgspec.Struct, frozen=True):
+    """The identity that `spec` had in `release` of edgecache, while its files were as in `snapshot`."""
+
+    spec: str
+    name: str
+    version: str
+    fingerprint: bytes
+    release: str
+    snapshot: str
+    has_named_itself: bool
+
+    def __post_init__(self) -> None:
+        self.to_identity()  # A damaged file must fail when it is read.
+
+    def to_identity(self) -> EncoderIdentity:
+        return EncoderIdentity(self.name, self.version, self.fingerprint)
 
 
 class LoadRecord(msgspec.Struct, frozen=True):
@@ -23,6 +44,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     loaded: tuple[bytes, ...] = ()
     predecessor: bytes = b""
     successor: bytes = b""
+    last_loads: tuple[LastLoad, ...] = ()
 
     def followed_by(self, loaded: tuple[bytes, ...]) -> LoadRecord:
         """Return the record after a restart. If several weights came or went, none is known to replace another."""
@@ -41,11 +63,42 @@ class WeightHistory:
     def __init__(self) -> None:
         self.is_loading = False
         """Whether the node has an encoder whose identity is not known yet."""
-        self._before_start: Mapping[str, LoadRecord] = {}
+        self._before_start: dict[str, LoadRecord] = {}
         self._since_start: dict[str, LoadRecord] = {}
+        self._last_loads: BoundedDict[str, LastLoad] = BoundedDict(LAST_LOADS_MAX)  # By spec.
 
     def restore(self, records: Mapping[str, LoadRecord]) -> None:
-        self._before_start = records
+        for name, record in records.items():
+            self._before_start[name] = msgspec.structs.replace(record, last_loads=())
+            for load in record.last_loads:
+                self._last_loads[load.spec] = load
+
+    def find_last_load(self, spec: str, configured: Collection[str]) -> LastLoad | None:
+        """Return the last load of `spec`, which is one of the `configured` specs.
+
+        A retrained export or custom encoder may keep its name under a new spec. A new spec therefore gets the load of
+        such an encoder of its kind that is no longer configured, without the snapshot.
+        """
+        if spec in self._last_loads:
+            return self._last_loads[spec]
+        for load in self._last_loads.values():
+            is_same_kind = load.spec.partition(":")[0] == spec.partition(":")[0]
+            if load.has_named_itself and is_same_kind and load.spec not in configured:
+                return msgspec.structs.replace(load, snapshot="")
+        return None
+
+    def record_load(self, load: LastLoad, configured: Collection[str]) -> bool:
+        """Remember `load` and return whether that is news. Once nothing is loading, only `configured` specs remain."""
+        before = dict(self._last_loads)
+        self._last_loads.pop(load.spec, None)
+        for candidate in (load, msgspec.structs.replace(load, snapshot="")):
+            if len(msgspec.json.encode(candidate)) <= LAST_LOAD_BYTES_MAX:
+                self._last_loads[load.spec] = candidate
+                break
+        if not self.is_loading:
+            for spec in set(self._last_loads).difference(configured):
+                del self._last_loads[spec]
+        return dict(self._last_loads) != before
 
     def record(self, local: Sequence[EncoderIdentity]) -> bool:
         """Record all encoders that have loaded since the start, even refused ones, and return whether that is news."""
@@ -60,6 +113,9 @@ class WeightHistory:
         records: BoundedDict[str, LoadRecord] = BoundedDict(HISTORY_NAMES_MAX)
         for name, record in (*self._before_start.items(), *self._since_start.items()):
             records.renew(name, record)
+        for load in self._last_loads.values():
+            record = records.get(load.name, LoadRecord())
+            records[load.name] = msgspec.structs.replace(record, last_loads=(*record.last_loads, load))
         return dict(records)
 
     def survey_flags(self, encoder: bytes) -> int:
