@@ -86,11 +86,11 @@ class RequestPipeline:
         return request.result
 
     def _socket_for(self, request: Request[Any]) -> SocketTransport | None:
-        """Return the socket transport, unless `request` needs HTTP to name its default encoder to the node."""
+        """Return the socket transport, unless `request` needs HTTP to name its encoder or weights to the node."""
         transport = self._http.current_node.socket
-        if transport is None or transport.resolves_default or not request.means_default:
+        if transport is None or transport.resolves_default:
             return transport
-        return None
+        return None if request.means_default else self._http.current_node.socket_for(request.encoder_options)
 
     async def _send(self, request: Request[Any], transport: SocketTransport | None) -> None:
         if transport is not None:

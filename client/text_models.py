@@ -35,8 +35,22 @@ async def encode_text(encode: EncodeText, fetch_fleet: Callable[[], Awaitable[di
         fleet = await fetch_fleet()
     except EdgeCacheError:
         raise failure from None
-    default = (fleet["node"].get("encoder") or "").partition("@")[0]
+    own_names = [each["name"] for each in fleet["node"].get("weights") or ()]
     try:
-        return await encode_with_other_model(encode, failure, default, list_running_models(fleet))
+        return await encode_with_other_model(
+            encode, failure, _find_default_name(fleet), list_running_models(fleet), own_names
+        )
     except SeveralTextModels as error:
         raise Refused(400, str(error), code=ProblemCode.AMBIGUOUS_ENCODER) from None
+
+
+def _find_default_name(fleet: dict[str, Any]) -> str:
+    """Return the name of the responding node's default encoder, even if that has not loaded, or an empty string."""
+    node = fleet["node"]
+    if node.get("encoder"):
+        return str(node["encoder"]).partition("@")[0]
+    for member in fleet["members"]:
+        for state in member.get("encoder_states") or ():
+            if member["id"] == node["id"] and state["is_default"]:
+                return str(state.get("expected_name", ""))
+    return ""

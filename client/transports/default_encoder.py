@@ -1,7 +1,7 @@
-"""Remembers which encoder a request without one means, so that failover cannot change the model.
+"""Remembers which encoder and which weights a request means, so that failover cannot change the model.
 
-Each node answers such a request with its own default. The client therefore follows the default of one node, and names
-that encoder to every other. This module does no I/O.
+Each node answers a request without a name with its own default, and one without a fingerprint with its own weights.
+The client therefore follows one node, and names that node's choices to every other. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...protocol.function_encoders import CACHED_PREFIXES
-from ...protocol.keys import FINGERPRINT_DIGITS_MIN, UNNAMED, without_fingerprint
+from ...protocol.keys import UNNAMED, without_fingerprint
+from .own_weights import find_own_weights, read_own_weights
 
 if TYPE_CHECKING:
-    from ...protocol.api import NodeInfo
+    from ...protocol.api import NodeInfo, OwnWeights
     from ...protocol.keys import EncoderIdentity
 
 
@@ -24,9 +25,7 @@ class EncoderName(NamedTuple):
 
     @classmethod
     def from_identity(cls, identity: EncoderIdentity) -> EncoderName:
-        if identity.is_declared:
-            return cls(identity.name, identity.version)
-        return cls(identity.name, identity.version_with(FINGERPRINT_DIGITS_MIN))
+        return cls(identity.name, identity.exact_version)
 
     @classmethod
     def parse(cls, text: str) -> EncoderName:
@@ -49,7 +48,7 @@ class EncoderName(NamedTuple):
 
 
 class DefaultEncoder:
-    """Decides what each node must be told about a request that names no encoder.
+    """Decides what each node must be told about a request that names no encoder, or no weights.
 
     The client follows its own node, or until that responds, the first node that it uses.
     """
@@ -64,6 +63,8 @@ class DefaultEncoder:
         self._followed_url = own_url if is_configured else None
         self._current: EncoderName | None = None
         self._is_loading = False
+        self._weights: list[OwnWeights] = []
+        self._surprises: dict[OwnWeights, EncoderName] = {}  # The latest result that differed from each of those.
 
     def is_resolved_by(self, url: str) -> bool:
         """Return whether the node at `url` can always be left to choose the encoder."""
@@ -83,6 +84,33 @@ class DefaultEncoder:
             return self.kept
         return None if self.follows(url) else self._current
 
+    def weights_for(self, url: str, name: str | None, version: str | None) -> OwnWeights | None:
+        """Return the weights that a request to `url` must select, or None if it can be sent as it is."""
+        return None if self.follows(url) else find_own_weights(self._weights, name, version)
+
+    def get_expected(self, name: str | None, version: str | None) -> EncoderName | None:
+        """Return the encoder that a request means on the followed node, with an empty version while that is unknown.
+
+        The result is None if the request does not depend on that node's encoders.
+        """
+        default = self._current if name is None else None
+        weights = find_own_weights(self._weights, name if default is None else default.name, version)
+        if weights is not None and weights.exact_version is None:
+            return EncoderName(weights.name, "")
+        if default is not None and version is None:
+            return default
+        return None if weights is None else EncoderName(weights.name, weights.exact_version or "")
+
+    def record_result(self, version: str | None, encoder: EncoderName | None) -> bool:
+        """Note the followed node's answer to a request for `version`. Return whether its weights may have changed."""
+        if encoder is None or (weights := find_own_weights(self._weights, encoder.name, version)) is None:
+            return False
+        if encoder.matches(EncoderName(weights.name, weights.exact_version or "")):
+            return False
+        is_news = self._surprises.get(weights) != encoder  # A node with refused weights always answers with others.
+        self._surprises[weights] = encoder
+        return is_news
+
     def record_node(self, url: str, node: NodeInfo) -> None:
         """Note how the node at `url`, which the client now uses, describes itself."""
         if url == self._own_url or self._followed_url is None:
@@ -90,6 +118,9 @@ class DefaultEncoder:
         if not self.follows(url):
             return
         self._is_loading = node.is_identifying_encoder
+        if (weights := read_own_weights(node, self._weights)) != self._weights:
+            self._weights = weights
+            self._surprises.clear()
         if node.encoder:
             name, version = EncoderName.parse(node.encoder)
             if node.encoder_fingerprint:

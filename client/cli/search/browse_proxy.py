@@ -149,7 +149,8 @@ class _Proxy:
 
     async def _send_query(self, request: web.Request, accept: str) -> HttpResponse:
         # After a failover, `identify` names the first node's default encoder, which may not read text.
-        identify = None if "text" in request.query else lambda response: None
+        is_for_any_model = "text" in request.query and "encoder" not in request.query
+        identify = None if is_for_any_model else lambda response: None
         return await self._transport.request(
             request.method,
             self._node_path(request),
