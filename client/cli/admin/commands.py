@@ -36,7 +36,8 @@ from ..support.formatting import (
     format_status,
 )
 from ..support.other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
-from ..support.terminal import say
+from ..support.rollouts import format_member_models
+from ..support.terminal import is_terminal, say
 from . import top as client_top
 from .keyboard import capture_keys
 
@@ -133,6 +134,10 @@ async def peers(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache peers`: list the cluster members, and say on standard error why any are missing."""
     cluster = await cache.cluster()
     echo(json.dumps(cluster["members"]) if arguments.json else "\n".join(format_peers(cluster)))
+    if is_terminal() and not arguments.json:
+        with suppress(Refused):  # The first releases do not report their members' models.
+            for line in format_member_models(await cache.fleet()):
+                echo(line)
     issues = [issue for issue in cluster["node"].get("issues") or () if issue["component"] == "members"]
     if issues and not arguments.json:
         say("\n".join(format_issues(issues)), sys.stderr)

@@ -71,6 +71,8 @@ def _may_serve(state: Mapping[str, Any], name: str | None, known: Iterable[str])
         return bool(state["is_default"])
     if state["is_identified"]:
         return bool(state["encoder"] == name)
+    if expected_name := state.get("expected_name"):
+        return bool(expected_name == name)
     is_known = any(each.startswith(f"{name}@") for each in known)
     return can_have_name(state["encoder"], name) and (is_known or mentions(state["encoder"], name))
 
