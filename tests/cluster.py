@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from hashlib import sha256
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -31,6 +32,7 @@ from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.identity import Identity
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.tiers.tier import DiskTier
+from edgecache.node.validity.versions.version_store import VersionStore
 from edgecache.protocol.conversion import Conversion
 from edgecache.protocol.datagrams import Gone
 from edgecache.simulations.machines import datagrams, transport
@@ -94,6 +96,7 @@ class LocalCluster:
         conversions: Sequence[Conversion] = (),
         link: Link | None = None,
         access_log: AccessLog | None = None,
+        versions_path: Path | None = None,
         **settings: Any,
     ) -> LocalNode:
         """Start a node without peers, and return it once it serves requests.
@@ -128,6 +131,7 @@ class LocalCluster:
                 cloud=cloud,
                 conversions=conversions,
                 access_log=access_log,
+                version_store=VersionStore(versions_path),
             ),
             http_socket,
         )

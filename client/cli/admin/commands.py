@@ -36,7 +36,7 @@ from ..support.formatting import (
     format_status,
 )
 from ..support.other_sites import LOCAL_COPIES, explain_invalidation, explain_pending_deletes, has_cloud
-from ..support.rollouts import format_member_models
+from ..support.rollouts import format_member_models, format_mixed_weights
 from ..support.terminal import is_terminal, say
 from . import top as client_top
 from .keyboard import capture_keys
@@ -126,7 +126,8 @@ async def status(cache: Client, arguments: argparse.Namespace) -> int:
         echo(json.dumps({"cluster": cluster, "stats": stats, "fleet": fleet, "room": room}))
     else:
         tables = format_encoder_table(stats, "ON THIS NODE") + format_encoder_table(fleet or {}, "IN THE CLUSTER")
-        say("\n".join(format_status(cluster, stats, fleet, room) + tables))
+        rollouts = format_mixed_weights(fleet or {}) if is_terminal() else []
+        say("\n".join(format_status(cluster, stats, fleet, room, rollouts) + tables))
     return SUCCESS
 
 

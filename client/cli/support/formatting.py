@@ -14,7 +14,6 @@ from ....common.escaping import escape_controls
 from ....common.private_node import DISK_VARIABLE
 from ....protocol.keys import format_digest
 from .invalidations import format_invalidations
-from .rollouts import format_mixed_weights
 from .terminal import format_table, hide_internal_names, is_terminal, say
 
 if TYPE_CHECKING:
@@ -86,6 +85,7 @@ def format_status(
     stats: Mapping[str, Any],
     fleet: Mapping[str, Any] | None = None,
     room: Mapping[str, Any] | None = None,
+    rollouts: Sequence[str] = (),
 ) -> list[str]:
     """Return the lines of `edgecache status`: the node, its members, its counters and the usage of each tier."""
     node = cluster["node"]
@@ -103,7 +103,7 @@ def format_status(
             node.get("replicas"), (fleet or {}).get("by_encoder", []), is_alone=sum(states.values()) == 1
         ),
         *_format_encoder(node),
-        *(format_mixed_weights(fleet or {}) if is_terminal() else ()),
+        *rollouts,
         *format_invalidations(cluster),
         *_format_gains(stats, is_alone=sum(states.values()) == 1),
         *_format_room(room or _infer_room(stats, node), node, is_alone=sum(states.values()) == 1),

@@ -22,7 +22,9 @@ from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.listing import PREFIXES_MAX
 from edgecache.protocol.short_digests import NO_MATCH
 
-from tests.fakes import OWN
+from tests.fakes import OWN, FakeEncoder
+from tests.node.secondary_encoders import broken
+from tests.node.validity.versions.helpers import weights
 
 LONG = "a folder with a name of sixty characters, which is not unusual/猫の写真 " + "x" * 50 + " cat.jpg"
 CAT = digest_of(b"cat").hex()
@@ -355,3 +357,23 @@ async def test_hints_recommend_an_encoder_only_if_it_is_alone(terminal, run, nod
             assert (name in errors, "--encoder products" in errors) == (True, is_alone)
         status, _, errors = await run("clear", "--yes", "--encoder", "product")
         assert (status, name in errors, "did you mean" in errors, "--new" in errors) == (1, True, is_alone, False)
+
+
+async def test_peers_prints_a_fingerprint_before_any_upgrade(terminal, node, cluster):
+    await cluster.add_peer(node, "same")
+    assert f"same      {OWN.name}@{OWN.exact_version}" in (await terminal("peers"))[1].splitlines()
+    assert "rollout" not in (await terminal("status"))[1]
+
+
+async def test_terminal_shows_a_rollout_without_calling_it_a_fault(terminal, run, node, cluster):
+    retrained = weights(2, OWN.name, OWN.version)
+    await cluster.add_peer(node, "upgraded", encoder=FakeEncoder(retrained), secondary=[broken()])
+    assert (await terminal("peers"))[1].splitlines()[-2:] == [
+        f"upgraded  {OWN.name}@{retrained.exact_version}",
+        "upgraded  module:second:make (failed)",
+    ]
+    lines = (await terminal("status"))[1].splitlines()
+    assert f"rollout   members run different weights of {OWN.name}: see edgecache peers" in lines
+    assert "health    ok" in lines
+    assert OWN.name not in (await run("peers"))[1]
+    assert "rollout" not in (await run("status"))[1]

@@ -17,6 +17,7 @@ from tests.node.secondary_encoders import Model
 from tests.node.validity.versions.helpers import weights
 
 OLD, NEW, DOOR = weights(1), weights(2), weights(50)
+EXPORT = weights(3, version="local+int8")
 DIGEST = digest_of(b"a")
 
 
@@ -58,13 +59,41 @@ async def test_images_keep_their_weights_but_writes_do_not_follow(cache):
         lambda: cache.link(digest_of(b"c"), DIGEST),
         lambda: cache.label(DIGEST, name="a"),
         lambda: cache.unlabel(DIGEST, name="a"),
-        lambda: cache.forget(DIGEST, encoder="shelf"),
         lambda: cache.invalidation("shelf"),
     ):
         with pytest.raises(Refused) as refusal:
             await write()
         assert refusal.value.code == "ambiguous_encoder"
     assert await cache.has(DIGEST)
+
+
+@pytest.mark.parametrize("asked", ["tablet", "new"])
+@pytest.mark.parametrize(
+    ("version", "remaining"), [(None, []), ("local", [EXPORT]), (spell(NEW), [OLD, EXPORT]), ("local+int8", [OLD, NEW])]
+)
+async def test_delete_covers_every_training_unless_it_has_a_fingerprint(
+    cluster, connect, cache, tablet, new, asked, version, remaining
+):
+    await cluster.add_peer(tablet, "export", encoder=FakeEncoder(EXPORT))
+    trainings = OLD, NEW, EXPORT
+    for each in trainings:
+        await cache.encode_many([b"a", b"b"], encoder="shelf", version=spell(each))
+    await cache.put(DIGEST, features_of(b"a"), encoder="mine")
+    deleter = cache if asked == "tablet" else await connect(new)
+    assert await deleter.forget(DIGEST, encoder="shelf", version=version)
+    assert [each for each in trainings if await cache.has(DIGEST, encoder="shelf", version=spell(each))] == remaining
+    assert all([await cache.has(digest_of(b"b"), encoder="shelf", version=spell(each)) for each in trainings])
+    assert await cache.has(DIGEST, encoder="mine")
+
+
+async def test_device_with_refused_weights_logs_that_once_and_every_dashboard_shows_it(cache, old, caplog):
+    await cache.invalidate("shelf", spell(NEW))
+    for _ in range(2):
+        old.encoders.local.poll()
+    assert caplog.text.count(f"refuses one of this node's encoders. shelf: the weights of {spell(OLD)}") == 1
+    assert [(each["node"], each["summary"]) for each in (await cache.fleet())["issues"]] == [
+        ("old", "A version is being refused")
+    ]
 
 
 async def test_embeddings_start_over_when_their_weights_disappear(serve, tablet, old, new):

@@ -2,7 +2,12 @@
 
 import pytest
 from edgecache.node.validity.versions.version_store import HISTORY_FILE, VersionStore
-from edgecache.node.validity.versions.weight_history import HISTORY_NAMES_MAX
+from edgecache.node.validity.versions.weight_history import (
+    HISTORY_NAMES_MAX,
+    LAST_LOAD_BYTES_MAX,
+    LAST_LOADS_MAX,
+    LastLoad,
+)
 from edgecache.protocol.messages import PREDECESSOR, SUCCESSOR
 
 from tests.factories import new_versions
@@ -69,3 +74,19 @@ async def test_damaged_file_is_no_history(tmp_path):
     await boot(tmp_path, WEIGHTS["a"])
     (tmp_path / HISTORY_FILE).write_text('{"shelf": {"loaded": 1}}')
     assert find_replacement(await boot(tmp_path, WEIGHTS["b"])) == ""
+
+
+@pytest.mark.parametrize(
+    ("snapshot_bytes", "is_kept"), [(LAST_LOAD_BYTES_MAX - 500, True), (10 * LAST_LOAD_BYTES_MAX, False)]
+)
+async def test_last_loads_never_outgrow_the_file(tmp_path, snapshot_bytes, is_kept):
+    versions = new_versions()
+    specs = [f"onnx:{number}.onnx" for number in range(10 * LAST_LOADS_MAX)]
+    for spec in specs:
+        load = LastLoad(spec, spec.ljust(200, "x"), "local", bytes(32), "1.0.0", "x" * snapshot_bytes, False)
+        versions.registry.record_load(load, specs)
+    assert await VersionStore(tmp_path / "versions.json").save(versions)
+    history = (await boot(tmp_path, WEIGHTS["a"])).registry.history
+    loads = list(filter(None, (history.find_last_load(spec, specs) for spec in specs)))
+    assert [load.spec for load in loads] == specs[-LAST_LOADS_MAX:]
+    assert {bool(load.snapshot) for load in loads} == {is_kept}
