@@ -118,7 +118,8 @@ class DefaultEncoder:
         if not self.follows(url):
             return
         self._is_loading = node.is_identifying_encoder
-        if (weights := read_own_weights(node, self._weights)) != self._weights:
+        # The client never returns to a node that it has merely discovered, so it would miss that node's upgrade.
+        if url == self._own_url and (weights := read_own_weights(node, self._weights)) != self._weights:
             self._weights = weights
             self._surprises.clear()
         if node.encoder:

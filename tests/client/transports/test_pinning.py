@@ -124,6 +124,7 @@ async def test_idle_client_learns_of_weights_that_have_loaded(cluster, fail_over
         await cache.cluster()
         model.loads.set()
         await node.encoders.local.identify_all()
+        await wait_until(lambda: all(each.versions.registry.get(MINE.digest) for each in cluster.nodes))
         await wait_until(lambda: get_core(cache).http.default_encoder.get_expected("shelf", None).version)
 
     cache, _ = await fail_over(node, use=wait_for_load)
