@@ -19,7 +19,7 @@ from ...protocol.errors import EncoderUnavailable
 from ...protocol.name_hints import can_have_name, mentions
 from ..validity.versions.errors import WeightsUnknown, format_names
 from ..validity.versions.refusals import FILE_NAME_RULE, spell
-from ..validity.versions.unloaded import UnloadedEncoder, list_possible_versions
+from ..validity.versions.unloaded import UnloadedEncoder, recall_names
 from ..validity.versions.weight_history import LastLoad
 from .standby import StandbyEncoder
 
@@ -67,7 +67,7 @@ class LocalEncoders:
         self._loads: dict[LocalEncoder, asyncio.Task[None]] = {}
         self._wait_until: dict[LocalEncoder, float] = {}
         self._last_identities: dict[LocalEncoder, EncoderIdentity] = {}
-        self._needs_record = [encoder for encoder in self._all if encoder.known is None]
+        self._recalled_names: dict[LocalEncoder, dict[str, str | None]] = {}
         self._refused: list[EncoderIdentity] = []
         self._recall_last_loads()
         self._register_identified()
@@ -141,7 +141,8 @@ class LocalEncoders:
         if encoder in self._last_identities:
             earlier = [self._last_identities[encoder]]
         else:
-            earlier = self._registry.node_encoders(encoder.source.name or "")
+            names = self._describe_unloaded(encoder).versions
+            earlier = [each for name in names for each in self._registry.node_encoders(name)]
         accepted = filter(self._table.is_current, earlier)
         return [f"{each.name}@{each.exact_version}" for each in accepted]
 
@@ -223,8 +224,7 @@ class LocalEncoders:
         if not identified:
             return
         for encoder in identified:
-            if encoder in self._needs_record:
-                self._record_load(encoder)
+            self._record_load(encoder)
         registered = list(self._registry.local)
         if self._default is not None and (known := self._default.known) is not None:
             self._registry.set_local(known.identity, known.shape)
@@ -251,12 +251,18 @@ class LocalEncoders:
 
     def _recall_last_loads(self) -> None:
         specs = [encoder.spec for encoder in self._all]
-        for encoder in self._needs_record:
-            if (load := self._registry.history.find_last_load(encoder.spec, specs)) is None:
-                continue
-            self._last_identities[encoder] = load.to_identity()
-            if load.release == VERSION:  # A release can correct a fingerprint.
-                encoder.source.compare(load.snapshot)
+        history = self._registry.history
+        taken = {each.source.name if each.known is None else each.known.identity.name for each in self._all}
+        for encoder in self._all:
+            if (load := history.find_last_load(encoder.spec)) is not None:
+                self._last_identities[encoder] = load.to_identity()
+                if load.release == VERSION:  # A release can correct a fingerprint.
+                    encoder.source.compare(load.snapshot)
+            if encoder.source.may_name_itself:
+                names = recall_names(history, encoder.spec, specs)
+                if load is None:
+                    names = {name: version for name, version in names.items() if name not in taken}
+                self._recalled_names[encoder] = names
 
     def _record_load(self, encoder: LocalEncoder) -> None:
         assert encoder.known is not None
@@ -275,12 +281,15 @@ class LocalEncoders:
     def _describe_unloaded(self, encoder: LocalEncoder) -> UnloadedEncoder:
         last = self._last_identities.get(encoder)
         source = encoder.source
+        versions = dict(self._recalled_names.get(encoder, {}))
+        if source.name is not None:
+            versions.setdefault(source.name, source.version)
         has_lost_download = last is not None and source.version is None
         return UnloadedEncoder(
             encoder.spec,
             position=self._all.index(encoder),
             is_default=encoder is self._default,
-            versions=list_possible_versions(source, last),
+            versions=versions,
             identity=last if source.is_unchanged else None,
             is_defined_by_hub=source.is_defined_by_hub and not has_lost_download,
         )

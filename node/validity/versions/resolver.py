@@ -131,7 +131,7 @@ class EncoderResolver:
             if isinstance(own, UnloadedEncoder):
                 for name, version in own.versions.items():
                     if not own.is_defined_by_hub:
-                        accepted.append(OwnWeights(name, version, None))
+                        accepted.append(OwnWeights(name, version or None, None))
                     elif version is not None:
                         accepted.append(OwnWeights(name, version, version))
                 continue
@@ -284,7 +284,7 @@ class EncoderResolver:
         If nothing matches, return a user-declared identity if `declare` is set, and raise `UnknownEncoder` otherwise.
         """
         current = self._table.current_version(name)
-        if (own := self._find_local(name, current, declare)) is not None:
+        if (own := self._find_local(name, None, declare)) is not None:
             return [own]
         known = [known for known in self._registry.known() if known.name == name and self._table.is_current(known)]
         known = [each for each in known if holds_image_results(each)] or [e for e in known if not holds_calls(e)]

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ....protocol.keys import without_fingerprint
+
 if TYPE_CHECKING:
-    from ....common.model_source import ModelSource
     from ....protocol.keys import EncoderIdentity
+    from .weight_history import WeightHistory
+
+ANY_VERSION = ""
+_EXPORTABLE_KINDS = ("hf", "vit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,15 +36,31 @@ class UnloadedEncoder:
 
     def is_meant_by(self, name: str, version: str | None) -> bool:
         """Return whether a request leaves it to this encoder to say which weights it means."""
-        return name in self.versions and version in (None, self.versions[name])
+        if name not in self.versions:
+            return False
+        if version is not None and self.versions[name] == ANY_VERSION:
+            return version == without_fingerprint(version)
+        return version in (None, self.versions[name])
 
 
-def list_possible_versions(source: ModelSource, last: EncoderIdentity | None) -> dict[str, str | None]:
-    """Return `UnloadedEncoder.versions` for a model that may have changed since it loaded as `last`."""
-    versions: dict[str, str | None] = {}
-    if source.may_name_itself and last is not None:
-        # A declared version identifies the weights by itself.
-        versions[last.name] = None if last.is_declared else last.version
-    if source.name is not None:
-        versions.setdefault(source.name, source.version)
+def recall_names(history: WeightHistory, spec: str, configured: Collection[str]) -> dict[str, str | None]:
+    """Return the names that an export or a custom encoder may give itself, as in `UnloadedEncoder.versions`.
+
+    A retrained model may keep its name under a new spec, which therefore gets the names of those that it may replace.
+    """
+    if (load := history.find_last_load(spec)) is not None:
+        return {load.name: _get_open_version(load.to_identity())}
+    versions: dict[str, str | None] = dict.fromkeys(history.list_names_without_specs(len(configured)), ANY_VERSION)
+    kind = spec.partition(":")[0]
+    for load in history.list_replaced(configured):
+        replaced_kind = load.spec.partition(":")[0]
+        if load.has_named_itself and replaced_kind == kind:
+            versions[load.name] = _get_open_version(load.to_identity())
+        elif kind == "onnx" and replaced_kind in _EXPORTABLE_KINDS:
+            versions[load.name] = ANY_VERSION
     return versions
+
+
+def _get_open_version(identity: EncoderIdentity) -> str | None:
+    """Return the version that a retraining would keep. A declared version identifies the weights by itself."""
+    return None if identity.is_declared else identity.version

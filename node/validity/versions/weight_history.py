@@ -73,19 +73,16 @@ class WeightHistory:
             for load in record.last_loads:
                 self._last_loads[load.spec] = load
 
-    def find_last_load(self, spec: str, configured: Collection[str]) -> LastLoad | None:
-        """Return the last load of `spec`, which is one of the `configured` specs.
+    def find_last_load(self, spec: str) -> LastLoad | None:
+        return self._last_loads.get(spec)
 
-        A retrained export or custom encoder may keep its name under a new spec. A new spec therefore gets the load of
-        such an encoder of its kind that is no longer configured, without the snapshot.
-        """
-        if spec in self._last_loads:
-            return self._last_loads[spec]
-        for load in self._last_loads.values():
-            is_same_kind = load.spec.partition(":")[0] == spec.partition(":")[0]
-            if load.has_named_itself and is_same_kind and load.spec not in configured:
-                return msgspec.structs.replace(load, snapshot="")
-        return None
+    def list_replaced(self, configured: Collection[str]) -> list[LastLoad]:
+        """Return the last loads of the specs that are no longer `configured`."""
+        return [load for load in self._last_loads.values() if load.spec not in configured]
+
+    def list_names_without_specs(self, count: int) -> list[str]:
+        """Return the latest `count` names if 0.9.0 wrote the history, which does not say which spec had which."""
+        return [] if self._last_loads else list(reversed(self._before_start))[:count]
 
     def record_load(self, load: LastLoad, configured: Collection[str]) -> bool:
         """Remember `load` and return whether that is news. Once nothing is loading, only `configured` specs remain."""

@@ -260,3 +260,50 @@ async def test_damaged_record_only_makes_requests_wait(cluster):
     resolve = await beside(cluster, old, "int8:./shelf")
     with pytest.raises(WeightsUnknown, match=old.exact_version):
         await resolve(old.name)
+
+
+async def test_name_that_release_0_9_0_recorded_is_protected(rollout):
+    path = Path("data/loaded.json")
+    records = json.loads(path.read_text())
+    del records[rollout.name]["last_loads"]
+    path.write_text(json.dumps({"faces": {}} | records))
+    await rollout.restart(is_retrained=True, fails=True)
+    for encoder in rollout.named:
+        with pytest.raises(Refused, match=rollout.pinned.partition("~")[2]):
+            await rollout.cache.get(DIGEST, encoder=encoder)
+    assert await rollout.cache.has(DIGEST, encoder=rollout.pinned)
+    assert not await rollout.cache.has(DIGEST, encoder="faces")
+
+
+@pytest.mark.parametrize("kind", ["hf", "int8"])
+async def test_new_onnx_file_claims_only_the_name_of_a_model_that_it_may_be_an_export_of(cluster, kind):
+    old = weights(1, f"{kind}:shelf")
+    await run_once(cluster, f"{kind}:./shelf", old)
+    resolve = await beside(cluster, old, "onnx:shelf/model.onnx")
+    if kind == "int8":
+        assert await resolve(old.name) == old
+    else:
+        with pytest.raises(WeightsUnknown):
+            await resolve(old.name)
+
+
+async def test_custom_encoders_that_are_replaced_together_all_keep_their_names(cluster):
+    path = Path("data/versions.json").absolute()
+    olds = [EncoderIdentity.declared(name, "1") for name in ("colors", "edges")]
+    before = await cluster.start(secondary=list(map(Model, olds)), versions_path=path)
+    assert await before.persistence.save_versions()
+    models = [configure(f"module:{each.name}2:make", each, fails=True) for each in olds]
+    node = await cluster.add_peer(before, secondary=models, versions_path=path)
+    for each in olds:
+        with pytest.raises(WeightsUnknown):
+            await node.encoder_selector.resolve(FeatureQuery(each.name))
+
+
+async def test_device_with_a_refused_version_does_not_put_under_the_accepted_one(cluster, connect):
+    old, new = (EncoderIdentity.declared("colors", version) for version in "12")
+    cache = await connect(await cluster.start(encoder=Model(old)), await cluster.start("new", encoder=Model(new)))
+    await cache.invalidate("colors", "2")
+    with pytest.raises(Refused, match="requested version 1, but 2 is current"):
+        await cache.put(DIGEST, features_of(b"a"), encoder="colors")
+    assert await cache.put(DIGEST, features_of(b"a"), encoder="colors@2")
+    assert (await cache.get(DIGEST, encoder="colors")).key.encoder == new

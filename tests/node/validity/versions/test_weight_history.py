@@ -87,6 +87,6 @@ async def test_last_loads_never_outgrow_the_file(tmp_path, snapshot_bytes, is_ke
         versions.registry.record_load(load, specs)
     assert await VersionStore(tmp_path / "versions.json").save(versions)
     history = (await boot(tmp_path, WEIGHTS["a"])).registry.history
-    loads = list(filter(None, (history.find_last_load(spec, specs) for spec in specs)))
+    loads = list(filter(None, map(history.find_last_load, specs)))
     assert [load.spec for load in loads] == specs[-LAST_LOADS_MAX:]
     assert {bool(load.snapshot) for load in loads} == {is_kept}
