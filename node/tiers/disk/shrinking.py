@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from ....protocol.keys import DIGEST_BYTES
 from ....protocol.label_records import packed_record_key
-from ....protocol.labels import FILE_SHARE
 from ....protocol.links import label_encoder
 from .columns import Rows
 from .index import DiskIndex, Eviction
@@ -28,7 +27,7 @@ def shrink(files: SegmentFiles, index: DiskIndex, capacity_bytes: int) -> list[E
 
     `index` is invalid afterward. Raises `OSError` on failure.
     """
-    evictions = _drop_files_beyond(FILE_SHARE * capacity_bytes, index)
+    evictions = _drop_files_beyond(index.policy.file_share_of(capacity_bytes).nbytes, index)
     excess_bytes = files.quarantined_bytes + index.slots.allocated_bytes - capacity_bytes
     rows = _rows_by_last_use(index)
     is_protected = index.order.are_protected(rows)

@@ -1,11 +1,9 @@
-"""A small cache for replaying requests against the disk's eviction order."""
+"""A small cache for replaying requests against the disk's policy."""
 
 from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
-from edgecache.node.tiers.disk.eviction_order import EvictionOrder, Shares, Usage
-from edgecache.node.tiers.disk.loop_detector import LoopDetector
+from edgecache.node.tiers.disk.policy import Arrival, DiskPolicy, EvictionRules
 from edgecache.node.tiers.disk.slots import SlotLocation
 from edgecache.node.tiers.tier import Need
-from edgecache.protocol.labels import FILE_SHARE
 from edgecache.protocol.payload import EntryVersion
 
 ENTRIES, SIZE = 500, 20_000
@@ -20,30 +18,38 @@ class Cache:
     """The policy alone, full of an archive of which two thirds were popular."""
 
     def __init__(self, *, has_reserve=True):
-        self.room = ENTRIES
-        self.table, self.loops, self.needs, self._tick = EntryTable(ENTRIES), LoopDetector(ENTRIES * SIZE), {}, 0
-        self.order = EvictionOrder(self.table, ENTRIES * SIZE, self.loops, has_reserve=has_reserve)
+        self.needs = {}
+        self.rules = EvictionRules()
+        self.rules.kept_by.append(self._need_of)
+        self.table = EntryTable(ENTRIES)
+        self.policy = DiskPolicy(self.table, ENTRIES * SIZE, ENTRIES, has_reserve=has_reserve)
+        self.order = self.policy.order
+        self.loops = self.policy.loops
         self.run_pass([*ARCHIVE, *3 * list(ARCHIVE[ENTRIES // 3 :])])
 
     def request(self, name):
-        self._tick += 1
-        if row := self.table.find(name):
-            self.order.record_hit(row, self._tick)
+        if self.table.find(name):
+            self.policy.touch(name)
             return True
-        while len(self.table) >= self.room:
-            share = Usage(FILE_SHARE * self.room * SIZE, FILE_SHARE * self.room)
-            if victim := self.order.find_victim(
-                self._need_of, Shares(share, share, Usage(10 * SIZE, 10)), spares_files=False
-            ):
-                self.order.evict(victim)
-                self.table.remove(victim)
-        row = self.table.add(name)
-        self.table.update(row, Entry(SlotLocation(0, 0), 1, self._tick, EntryVersion(0, 0)))
-        self.order.admit(row)
+        assert self.put(name, Arrival())
         return False
 
+    def put(self, name, arrival):
+        """Add a new key, or return False if it may displace nothing."""
+        while len(self.table) >= self.order.entries_max:
+            victim = self.policy.choose_victim(arrival, self.rules, ENTRIES * SIZE)
+            if victim is None:
+                return False
+            if victim.row:
+                self.policy.evict(victim)
+                self.table.remove(victim.row)
+        row = self.table.add(name)
+        self.table.update(row, Entry(SlotLocation(0, 0), 1, self.policy.next_sequence(), EntryVersion(0, 0)))
+        self.policy.admit(row, arrival)
+        return True
+
     def accepts_report(self, name):
-        return self.order.screen_report(self.table.find(name), self._tick)
+        return self.policy.screen_report(name)
 
     def keep(self, numbers, need):
         self.needs.update(dict.fromkeys(map(key, numbers), need))
