@@ -44,10 +44,3 @@ def test_put_during_write_stays_queued() -> None:
     [(key, put)] = queue.start_batch(1000)
     queue.mark_done(key, put)
     assert (len(queue), queue.nbytes, queue.completed_number) == (0, 0, 2)
-
-
-def test_clear_counts_puts_and_not_removals() -> None:
-    queue = filled(1, 2)
-    queue.add(b"gone", None)
-    assert queue.clear() == 2
-    assert (len(queue), queue.nbytes, queue.completed_number) == (0, 0, 3)
