@@ -1,12 +1,15 @@
-"""A small cache for replaying requests against the disk's policy."""
+"""A small cache and an index without files, for replaying requests against the disk's policy."""
 
 from edgecache.node.tiers.disk.entry_table import Entry, EntryTable
+from edgecache.node.tiers.disk.index import DiskIndex, IndexLimits
 from edgecache.node.tiers.disk.policy import Arrival, DiskPolicy, EvictionRules
+from edgecache.node.tiers.disk.saved_order import SavedOrder
 from edgecache.node.tiers.disk.slots import SlotLocation
 from edgecache.node.tiers.tier import Need
 from edgecache.protocol.payload import EntryVersion
 
 ENTRIES, SIZE = 500, 20_000
+CAPACITY = 2_000_000  # Of the index that `load_index` returns.
 ARCHIVE = range(10**6, 10**6 + ENTRIES)
 
 
@@ -64,3 +67,22 @@ class Cache:
 
     def count(self, numbers, encoder=0):
         return sum(self.table.find(key(number, encoder)) > 0 for number in numbers)
+
+
+def load_index(sequences, accesses=(), saved=None, entries_max=100):
+    index = DiskIndex(IndexLimits(CAPACITY, entries_max, 100), rows_min=len(sequences))
+    index.release = lambda locations: None
+    for number in sequences:
+        index.entries.update(
+            index.entries.add(key(number)), Entry(SlotLocation(0, 0), SIZE, number, EntryVersion(0, 0))
+        )
+    index.finish_loading(accesses, saved or SavedOrder())
+    return index
+
+
+def drain(index):
+    victims = []
+    index.drop_listeners.append(victims.append)
+    while index.evict(Arrival(), EvictionRules()):
+        pass
+    return [int.from_bytes(name[:32], "big") for name in victims]

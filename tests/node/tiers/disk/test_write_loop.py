@@ -1,16 +1,25 @@
-"""Acknowledged writes survive a crash while the writer is zeroing slots or draining a segment."""
+"""When the disk writes, syncs and erases, and how long its callers wait for that."""
 
 import asyncio
 import itertools
 import random
+import sys
 
+import pytest
 from edgecache.compat import aio
-from edgecache.node.tiers.disk import slot_writer
+from edgecache.node.tiers.disk import (
+    disk_store,
+    slot_writer,
+    write_loop,
+)
 from edgecache.node.tiers.disk.executors import InlineExecutor
+from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import MIB, data, key, open_store, wait_until_written
+from tests.node.tiers.helpers import MINE
+
+from .helpers import MIB, data, key, open_store
 
 
 @in_virtual_time
@@ -36,30 +45,6 @@ async def test_flush_waits_for_a_put_that_is_superseded_during_zeroing(monkeypat
     restarted = await open_store(directory.after_process_crash())
     assert await restarted.get(key(0)) in (data(3), data(4))
     await restarted.close()
-    await store.close()
-
-
-@in_virtual_time
-async def test_drain_syncs_a_replacement_before_deleting_the_old_record():
-    directory, old, new = MemoryDirectory(), data(1, 100_000), data(2, 50_000)
-    store = await open_store(directory, MIB)
-    for number in range(4):  # This fills two segments of two slots each.
-        store.put(key(number), old)
-    await store.flush()
-    store.remove(key(1))
-    store.remove(key(3))
-    store.put(key(4), data(4, 20_000))
-    await store.flush()
-    store.put(key(0), new)
-    await wait_until_written(store)
-    store.put(key(5), data(5, 10_000))  # There is no space for a fifth segment.
-    await wait_until_written(store)
-    assert "segment-00000000" not in directory.names()
-    assert key(0) in store
-    for crashed in [directory.after_power_cut(random.Random(seed)) for seed in range(10)]:
-        restarted = await open_store(crashed, MIB)
-        assert await restarted.get(key(0)) in (old, new)
-        await restarted.close()
     await store.close()
 
 
@@ -97,4 +82,57 @@ async def test_writers_that_keep_the_queue_full_starve_neither_flushes_nor_erasu
     assert not any(bytes(value[-16:]) in directory.open(name).durable for name in directory.names())
     assert store.queued_bytes
     writer.cancel()
+    await store.close()
+
+
+@in_virtual_time
+async def test_a_batch_is_soon_written_and_synced() -> None:
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    store.put(key(1), data(1))
+    await asyncio.sleep(write_loop.BATCH_S + 0.05)
+    assert store.queued_bytes == 0
+    assert store.stats.syncs == 0
+    await asyncio.sleep(write_loop.SYNC_S + 0.2)
+    assert store.stats.syncs == 1
+    assert await open_store(directory.after_power_cut(random.Random(1))) is not None
+    await store.close()
+
+
+@in_virtual_time
+async def test_bulk_fill_with_backpressure_loses_nothing_and_keeps_no_objects(monkeypatch):
+    monkeypatch.setattr(disk_store, "QUEUE_BYTES_MAX", 100 * (write_loop.BACKLOG_MAX + 1))
+    store = await open_store(MemoryDirectory())
+    blocks = sys.getallocatedblocks()
+    for number in range(6000):
+        await store.wait_for_backlog()
+        assert store.put(number.to_bytes(32, "big") + MINE.digest, memoryview(bytes(100)))
+    await asyncio.sleep(5)
+    store.touch(bytes(32) + MINE.digest)  # This starts a new window of the access history.
+    assert len(store) == store.count_of(MINE.digest) == 6000
+    assert sys.getallocatedblocks() - blocks < 6000
+    await store.close()
+
+
+@pytest.mark.parametrize(("count", "nbytes", "stride"), [(200, 40_000, 1), (2000, 4000, 8)])
+@in_virtual_time
+async def test_erasure_syncs_each_step_and_counts_what_is_left(monkeypatch, count, nbytes, stride):
+    directory, steps, sync = MemoryDirectory(), [], SegmentFiles.sync
+
+    def record_step(files, numbers):
+        steps.append([len(part) for name in directory.names() for _, part in directory.open(name).unsynced])
+        sync(files, numbers)
+
+    store = await open_store(directory)
+    for number in range(count):
+        store.put(key(number), data(0, nbytes))
+    await store.flush()
+    monkeypatch.setattr(SegmentFiles, "sync", record_step)
+    for number in range(0, count, stride):
+        store.remove(key(number))
+    assert store.unerased_bytes == count // stride * nbytes
+    await store.wait_until_erased()
+    assert (store.unerased_bytes, len(store)) == (0, count - count // stride)
+    assert max(map(sum, steps)) < 0.6 * MIB
+    assert max(map(len, steps)) <= 64
     await store.close()

@@ -1,6 +1,7 @@
-"""Freed slots are overwritten, however they were freed."""
+"""Batches reach their slots or are dropped, and freed slots are overwritten, however they were freed."""
 
 import asyncio
+import errno
 import random
 
 import pytest
@@ -13,7 +14,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.seeds import soaked
 
-from .helpers import MIB, data, key, open_store
+from .helpers import MIB, data, key, open_store, wait_until_written
 
 
 def contains(contents, value):
@@ -107,30 +108,6 @@ async def test_emptied_segments_are_zeroed_and_returned_to_the_file_system():
     await store.close()
 
 
-@pytest.mark.parametrize(("count", "nbytes", "stride"), [(200, 40_000, 1), (2000, 4000, 8)])
-@in_virtual_time
-async def test_erasure_syncs_each_step_and_counts_what_is_left(monkeypatch, count, nbytes, stride):
-    directory, steps, sync = MemoryDirectory(), [], SegmentFiles.sync
-
-    def record_step(files, numbers):
-        steps.append([len(part) for name in directory.names() for _, part in directory.open(name).unsynced])
-        sync(files, numbers)
-
-    store = await open_store(directory)
-    for number in range(count):
-        store.put(key(number), data(0, nbytes))
-    await store.flush()
-    monkeypatch.setattr(SegmentFiles, "sync", record_step)
-    for number in range(0, count, stride):
-        store.remove(key(number))
-    assert store.unerased_bytes == count // stride * nbytes
-    await store.wait_until_erased()
-    assert (store.unerased_bytes, len(store)) == (0, count - count // stride)
-    assert max(map(sum, steps)) < 0.6 * MIB
-    assert max(map(len, steps)) <= 64
-    await store.close()
-
-
 @in_virtual_time
 async def test_power_cut_after_a_checkpoint_loses_nothing_and_the_erasure_resumes():
     directory = MemoryDirectory()
@@ -151,4 +128,70 @@ async def test_power_cut_after_a_checkpoint_loses_nothing_and_the_erasure_resume
     await asyncio.sleep(10)
     assert not contains([remains.open(name).durable for name in remains.names()], data(0))
     await restarted.close()
+    await store.close()
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_enospc_on_write_loses_few_entries() -> None:
+    """Simulate a copy-on-write file system such as btrfs, where overwrites need free space."""
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    for number in range(200):
+        store.put(key(number), data(number))
+        await wait_until_written(store)
+    before = len(store)
+    directory.error = errno.ENOSPC
+    for number in range(200, 300):
+        store.put(key(number), data(number))
+        await wait_until_written(store)
+    assert len(store) >= before - 2
+    store.remove(next(iter(store)))
+    assert not await store.flush(), "a restart would lose the delete"
+    store.check()
+    await store.close()
+
+
+@in_virtual_time
+async def test_entries_that_could_not_be_synced_are_dropped() -> None:
+    directory = MemoryDirectory()
+    store = await open_store(directory)
+    store.put(key(1), data(1))
+    await wait_until_written(store)
+    directory.error = errno.EIO
+    assert not await store.flush(key(1))
+    assert key(1) not in store
+    store.check()
+    await store.close()
+
+
+@in_virtual_time
+async def test_one_batch_cannot_exceed_the_entry_limit():
+    store = await open_store(MemoryDirectory(), entries_max=10)
+    for number in range(100):
+        store.put(key(number), data(number, 100))
+    await store.flush()
+    store.check()
+    assert len(store) == 10
+    await store.close()
+
+
+@pytest.mark.parametrize("flushed", ["never", "while queued", "once written"])
+@in_virtual_time
+async def test_miss_of_a_loop_outlasts_the_next_write_only_if_it_is_durable(flushed) -> None:
+    store = await open_store(MemoryDirectory())
+    keys = [key(number)[:32] + bytes(32) for number in range(130)]  # A loop has one encoder.
+    for number in *range(130), *range(10):
+        store.put(keys[number], data(number))
+        await wait_until_written(store)
+    store.put(keys[10], data(10))
+    if flushed == "once written":
+        await wait_until_written(store)
+    if flushed != "never":
+        assert await store.flush(keys[10])
+    await wait_until_written(store)
+    store.put(keys[11], data(11))
+    await wait_until_written(store)
+    assert (keys[10] in store) == (flushed != "never")
+    store.check()
     await store.close()
