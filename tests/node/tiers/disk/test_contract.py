@@ -15,7 +15,7 @@ from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.tiers.disk.executors import InlineExecutor, ThreadedExecutor
 from edgecache.node.tiers.disk.files import LOCK_FILE, RealDirectory
 from edgecache.protocol import payload as payloads
-from edgecache.protocol.keys import EncoderIdentity, FeatureKey
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, QueryKey
 from edgecache.simulations.machines.devices import DEVICES
 from edgecache.simulations.machines.disk import ModeledDisk
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
@@ -247,9 +247,9 @@ async def tier(request, tmp_path):
     await tier.close()
 
 
-def entry(image, encoder=OLD, tokens=4):
+def entry(image, encoder=OLD, tokens=4, key_type=FeatureKey):
     """Return the key and the payload of an entry."""
-    key = FeatureKey(sha256(b"%d" % image).digest(), encoder)
+    key = key_type(sha256(b"%d" % image).digest(), encoder)
     values = np.random.default_rng([image, tokens]).standard_normal((tokens, 1024), np.float32)
     return key.packed, memoryview(bytes(payloads.encode(values, key).data))
 
@@ -322,3 +322,25 @@ async def test_real_and_simulated_disks_hit_alike(workload, ratio_min):
     simulated = ModeledDisk(len(real) * len(data), DEVICES["rpi4"], BodyPool())
     assert await measure_hit_ratio(simulated, *requests, data) == pytest.approx(real_ratio, abs=0.02)
     assert real_ratio > ratio_min
+
+
+@pytest.mark.parametrize(("key_type", "is_durable"), [(QueryKey, False), (FeatureKey, False), (FeatureKey, True)])
+@in_virtual_time
+async def test_real_and_simulated_disks_keep_the_same_entries_after_a_loop(key_type, is_durable):
+    loop = [entry(image, tokens=1) for image in range(40)]
+    later = [entry(image, tokens=1, key_type=key_type) for image in range(10)]
+    real = await open_store(MemoryDirectory(), MIB, entries_max=20)
+    simulated = ModeledDisk(real.limits.capacity_bytes, DEVICES["rpi4"], BodyPool(), entries_max=20)
+    for tier in real, simulated:
+        for key, data in 3 * loop:
+            if key in tier:
+                tier.touch(key)
+            else:
+                tier.put(key, data)
+                await tier.flush()
+        for key, data in later:
+            tier.put(key, data)
+            await tier.flush(key if is_durable else None)
+    assert set(simulated) == set(real)
+    assert len(real) == 20
+    await real.close()

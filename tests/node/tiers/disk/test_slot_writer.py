@@ -14,7 +14,7 @@ from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.seeds import soaked
 
-from .helpers import MIB, data, key, open_store, wait_until_written
+from .helpers import MIB, PausingExecutor, data, key, open_store, wait_until_written
 
 
 def contains(contents, value):
@@ -176,15 +176,18 @@ async def test_one_batch_cannot_exceed_the_entry_limit():
     await store.close()
 
 
-@pytest.mark.parametrize("flushed", ["never", "while queued", "once written"])
+@pytest.mark.parametrize("flushed", ["never", "while queued", "during the write", "once written"])
 @in_virtual_time
 async def test_miss_of_a_loop_outlasts_the_next_write_only_if_it_is_durable(flushed) -> None:
-    store = await open_store(MemoryDirectory())
+    threads = PausingExecutor()
+    store = await open_store(MemoryDirectory(), threads=threads)
     keys = [key(number)[:32] + bytes(32) for number in range(130)]  # A loop has one encoder.
     for number in *range(130), *range(10):
         store.put(keys[number], data(number))
         await wait_until_written(store)
     store.put(keys[10], data(10))
+    if flushed == "during the write":
+        await threads.wait_for_batch()
     if flushed == "once written":
         await wait_until_written(store)
     if flushed != "never":
@@ -194,4 +197,18 @@ async def test_miss_of_a_loop_outlasts_the_next_write_only_if_it_is_durable(flus
     await wait_until_written(store)
     assert (keys[10] in store) == (flushed != "never")
     store.check()
+    await store.close()
+
+
+@pytest.mark.parametrize("is_protected", [False, True])
+@in_virtual_time
+async def test_protection_that_changes_during_the_write_is_kept(is_protected):
+    threads = PausingExecutor()
+    store = await open_store(MemoryDirectory(), threads=threads)
+    store.put(key(1), data(1))
+    store.set_protected(key(1), not is_protected)
+    await threads.wait_for_batch()
+    store.set_protected(key(1), is_protected)
+    assert await store.flush(key(1))
+    assert store.is_protected(key(1)) == is_protected
     await store.close()

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import random
 import sys
+from unittest.mock import Mock
 
 import pytest
 from edgecache.compat import aio
@@ -136,3 +137,18 @@ async def test_erasure_syncs_each_step_and_counts_what_is_left(monkeypatch, coun
     assert max(map(sum, steps)) < 0.6 * MIB
     assert max(map(len, steps)) <= 64
     await store.close()
+
+
+@in_virtual_time
+async def test_writer_that_dies_releases_its_callers_and_reports_the_error(monkeypatch):
+    reports = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, report: reports.append(report))
+    store = await open_store(MemoryDirectory())
+    monkeypatch.setattr(SegmentFiles, "write", Mock(side_effect=RuntimeError("a bug")))
+    store.put(key(1), data(1))
+    for _ in range(2):  # The first call waits while the writer dies, and the second comes afterward.
+        assert not await aio.wait_for(store.flush(key(1)), 1)
+    assert store.last_error == "the disk writer stopped: RuntimeError('a bug')"
+    assert not store.put(key(2), data(2))
+    await store.close()
+    assert len(reports) == 1
