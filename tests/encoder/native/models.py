@@ -33,19 +33,19 @@ def noise(seed: object, *shape: int) -> np.ndarray:
     return codes.reshape(shape).astype(np.float32) / 32768
 
 
-def save_model(directory: Path, dim: int = 36, query_gain: float = 1) -> Path:
-    """Save a ViT of three blocks. None of its sizes fills a tile, a panel or a group."""
+def save_model(directory: Path, dim: int = 36, query_gain: float = 1, depth: int = 3) -> Path:
+    """Save a ViT of `depth` blocks. None of its sizes fills a tile, a panel or a group."""
     modules = {"embeddings.patch_embeddings.projection": (dim, 3, 4, 4), "layernorm": (dim,)}
     block = {f"attention.attention.{part}": (dim, dim) for part in ("query", "key", "value")}
     block |= {"attention.output.dense": (dim, dim), "intermediate.dense": (150, dim), "output.dense": (dim, 150)}
     block |= {"layernorm_before": (dim,), "layernorm_after": (dim,)}
-    modules |= {f"encoder.layer.{index}.{name}": shape for index in range(3) for name, shape in block.items()}
+    modules |= {f"encoder.layer.{index}.{name}": shape for index in range(depth) for name, shape in block.items()}
     tensors = {"embeddings.cls_token": noise(0, 1, 1, dim), "embeddings.position_embeddings": noise(1, 1, 37, dim)}
     for name, shape in modules.items():
         gain = query_gain if name.endswith("query") else 1
         tensors[f"{name}.weight"] = noise(name, *shape) * np.float32(gain / 4) + np.float32(len(shape) == 1)
         tensors[f"{name}.bias"] = noise(name + ".bias", shape[0]) / 4
-    config = {"model_type": "vit", "hidden_size": dim, "intermediate_size": 150, "num_hidden_layers": 3}
+    config = {"model_type": "vit", "hidden_size": dim, "intermediate_size": 150, "num_hidden_layers": depth}
     config |= {"num_attention_heads": 2, "image_size": 24, "patch_size": 4}
     directory.mkdir(exist_ok=True)
     (directory / "config.json").write_text(json.dumps(config))
@@ -53,9 +53,9 @@ def save_model(directory: Path, dim: int = 36, query_gain: float = 1) -> Path:
     return directory
 
 
-def save_with_processor(directory: Path, query_gain: float = 1) -> Path:
+def save_with_processor(directory: Path, query_gain: float = 1, depth: int = 3) -> Path:
     """Like `save_model`, but complete enough for an `hf:` or `int8:` spec."""
-    save_model(directory, query_gain=query_gain)
+    save_model(directory, query_gain=query_gain, depth=depth)
     (directory / "preprocessor_config.json").write_text('{"size": 24}')
     return directory
 
