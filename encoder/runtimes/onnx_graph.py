@@ -15,7 +15,7 @@ from ...compat import file_sha256
 from ...protocol.errors import InvalidValue
 from ..allotment import interrupt_on_cancel
 from .graph import Array
-from .onnx_weights import read_weight_files
+from .onnx_weights import Content, open_weight_files
 
 # Prefer a GPU if this onnxruntime build supports one, and fall back to the CPU.
 _PROVIDERS = ("TensorrtExecutionProvider", "CUDAExecutionProvider", "CPUExecutionProvider")
@@ -27,7 +27,7 @@ class OnnxGraph:
     """An ONNX Runtime inference session."""
 
     def __init__(
-        self, model: bytes | str, threads: int, nbytes: int | None = None, weights: Mapping[str, bytes] | None = None
+        self, model: bytes | str, threads: int, nbytes: int | None = None, weights: Mapping[str, Content] | None = None
     ) -> None:
         """Load a model from bytes or a path. `nbytes` is the file size to report in errors.
 
@@ -72,17 +72,18 @@ class OnnxGraph:
         Raises:
             OSError: If the file cannot be read.
             InvalidValue: If the model is invalid or changes while it is being read.
+            EncoderUnavailable: If its weight files change meanwhile.
         """
         with path.open("rb") as file:
             before = os.fstat(file.fileno())
-            weights = read_weight_files(path, file)
-            digest = _combine_digests(file_sha256(file), weights)
-            check(digest)
-            # Opening by descriptor is safe against renames and prevents loading weights from adjacent files.
-            link = f"/proc/self/fd/{file.fileno()}"
-            file.seek(0)
-            model = link if os.path.exists(link) else file.read()  # Only Linux has the link.
-            graph = cls(model, threads, before.st_size, weights)
+            with open_weight_files(path, file) as weights:
+                digest = _combine_digests(file_sha256(file), weights)
+                check(digest)
+                # Opening by descriptor is safe against renames and prevents loading weights from adjacent files.
+                link = f"/proc/self/fd/{file.fileno()}"
+                file.seek(0)
+                model = link if os.path.exists(link) else file.read()  # Only Linux has the link.
+                graph = cls(model, threads, before.st_size, weights)
             after = os.fstat(file.fileno())
         if (before.st_mtime_ns, before.st_size) != (after.st_mtime_ns, after.st_size):
             raise InvalidValue(f"{path.name} was changed while it was read")
@@ -121,8 +122,8 @@ class OnnxGraph:
         return outputs
 
 
-def _add_weight_files(options: Any, weights: Mapping[str, bytes]) -> None:
-    """Make the runtime copy the bytes that were hashed. It would map the files, which `cp` could then change."""
+def _add_weight_files(options: Any, weights: Mapping[str, Content]) -> None:
+    """Make the runtime copy the bytes that were hashed. It would keep the files mapped, which `cp` could change."""
     if not hasattr(options, "add_external_initializers_from_files_in_memory"):
         raise InvalidValue(
             f"onnxruntime {onnxruntime.__version__} is too old for weights in a separate file. Export the model "
@@ -133,7 +134,7 @@ def _add_weight_files(options: Any, weights: Mapping[str, bytes]) -> None:
     options.add_external_initializers_from_files_in_memory(list(weights), contents, list(map(len, contents)))
 
 
-def _combine_digests(model_digest: bytes, weights: Mapping[str, bytes]) -> bytes:
+def _combine_digests(model_digest: bytes, weights: Mapping[str, Content]) -> bytes:
     if not weights:
         return model_digest
     return sha256(model_digest + b"".join(sha256(content).digest() for content in weights.values())).digest()

@@ -6,11 +6,22 @@ A node does not have the onnx package, so this module walks the few Protobuf mes
 from __future__ import annotations
 
 import mmap
+import os
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path, PurePath
 from typing import BinaryIO
 
-from ...protocol.errors import InvalidValue
+from xxhash import xxh3_128_digest
+
+from ...protocol.errors import EncoderUnavailable, InvalidValue
+from ..file_access import open_model_file
+
+# A model may have a file for each tensor, and each mapping takes a descriptor, of which macOS allows 256 by default.
+MAPPED_BYTES_MIN = 64 * 1024
+MAPPED_FILES_MAX = 200
+
+Content = bytes | mmap.mmap
 
 # For each message of onnx.proto, the numbers and types of the fields that lead to tensors.
 _CHILDREN = {
@@ -38,18 +49,34 @@ def list_weight_names(file: BinaryIO) -> list[str]:
         return []
 
 
-def read_weight_files(path: Path, file: BinaryIO) -> dict[str, bytes]:
-    """Return the content of each file that the model names, sorted by name. `file` is `path`, opened.
+@contextmanager
+def open_weight_files(path: Path, file: BinaryIO) -> Iterator[dict[str, Content]]:
+    """Yield the content of each file that the model names, sorted by name. `file` is `path`, opened.
 
-    Raises `InvalidValue` if one is unreadable or outside the model's directory.
+    Large files are mapped until the block ends, because the kernel can reclaim those pages, unlike a copy's.
+
+    Raises:
+        InvalidValue: If a file is unreadable or outside the model's directory.
+        EncoderUnavailable: If a mapped file has changed during the block, so that the node loads the model again.
     """
-    contents = {}
-    for name in list_weight_names(file):
-        try:
-            contents[name] = _locate(path, name).read_bytes()
-        except (OSError, ValueError, RuntimeError) as error:
-            raise InvalidValue(f"{path.name} keeps weights in {name!a}, which cannot be used: {error}") from error
-    return contents
+    contents: dict[str, Content] = {}
+    mapped: list[tuple[str, mmap.mmap, bytes]] = []
+    with ExitStack() as stack:
+        for name in list_weight_names(file):
+            try:
+                with open_model_file(_locate(path, name)) as weights:
+                    if os.fstat(weights.fileno()).st_size < MAPPED_BYTES_MIN or len(mapped) == MAPPED_FILES_MAX:
+                        contents[name] = weights.read()
+                        continue
+                    mapping = stack.enter_context(mmap.mmap(weights.fileno(), 0, access=mmap.ACCESS_READ))
+            except (OSError, ValueError, RuntimeError) as error:
+                raise InvalidValue(f"{path.name} keeps weights in {name!a}, which cannot be used: {error}") from error
+            contents[name] = mapping
+            mapped.append((name, mapping, xxh3_128_digest(mapping)))
+        yield contents
+        for name, mapping, checksum in mapped:
+            if mapping.size() != len(mapping) or xxh3_128_digest(mapping) != checksum:
+                raise EncoderUnavailable(f"{name!a} changed while the model was loading")
 
 
 def _locate(model: Path, name: str) -> Path:

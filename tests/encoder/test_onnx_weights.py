@@ -1,16 +1,18 @@
 """Tests for ONNX models that keep their weights in other files."""
 
+import mmap
 from hashlib import sha256
 
 import numpy as np
 import onnx
 import onnxruntime
 import pytest
+from edgecache.encoder.runtimes import onnx_weights
 from edgecache.encoder.runtimes.onnx_graph import OnnxGraph
-from edgecache.protocol.errors import InvalidValue
+from edgecache.protocol.errors import EncoderUnavailable, InvalidValue
 from onnx import helper, numpy_helper
 
-WIDTH = 4096
+WIDTH = onnx_weights.MAPPED_BYTES_MIN // 4
 ONES = np.ones(WIDTH, np.float32)
 LOADER = "add_external_initializers_from_files_in_memory"
 
@@ -95,3 +97,19 @@ def test_unusable_weights_are_refused_by_name(location, message, tmp_path):
     with pytest.raises(InvalidValue, match=message) as raised:
         OnnxGraph.from_file(path, 1)
     assert location in str(raised.value)
+
+
+@needs_loader
+def test_weights_that_change_after_hashing_are_loaded_again(tmp_path):
+    path = save(tmp_path / "m.onnx", location="weights")
+    with pytest.raises(EncoderUnavailable, match="'weights' changed while"):
+        OnnxGraph.from_file(path, 1, check=lambda digest: (tmp_path / "weights").write_bytes(ONES.tobytes()))
+
+
+def test_files_are_mapped_up_to_a_limit_and_only_while_loading(tmp_path, monkeypatch):
+    monkeypatch.setattr(onnx_weights, "MAPPED_FILES_MAX", 1)
+    path = save(tmp_path / "m.onnx", all_tensors_to_one_file=False, convert_attribute=True)
+    with path.open("rb") as file, onnx_weights.open_weight_files(path, file) as weights:
+        assert [type(content) for content in weights.values()] == [mmap.mmap, bytes]
+        assert [content[:] for content in weights.values()] == [ONES.tobytes(), (2 * ONES).tobytes()]
+    assert weights["bias"].closed
