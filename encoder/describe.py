@@ -6,6 +6,7 @@ from pathlib import Path
 
 from ..protocol.errors import InvalidValue
 from .description import Description
+from .file_access import check_visible
 from .spec import TINY, TINY_WEIGHTS, Kind, Spec, describe_tiny
 
 
@@ -15,7 +16,7 @@ def describe_encoder(spec: str) -> Description | None:
     Only a profile or the bundled weights are read.
 
     Raises:
-        InvalidValue: If the spec is malformed or refers to a missing file.
+        InvalidValue: If the spec is malformed or refers to a file that this process cannot see.
     """
     parsed = Spec.parse(spec)
     if parsed.kind is Kind.PRESET:
@@ -27,9 +28,11 @@ def describe_encoder(spec: str) -> Description | None:
 
         return profile.read(Path(parsed.source)).description
     if parsed.kind is not Kind.TINY:
-        is_path = parsed.kind in (Kind.VIT, Kind.ONNX) or parsed.source.startswith(("/", "./", "../"))
-        if is_path and not Path(parsed.source).exists():
-            raise InvalidValue(f"encoder {spec!a}: no such file or directory")
+        if parsed.is_local_model:
+            try:
+                check_visible(Path(parsed.source))
+            except InvalidValue as error:
+                raise InvalidValue(f"encoder {spec!a}: {error}") from error
         return None
     try:
         return describe_tiny(TINY_WEIGHTS.read_bytes())

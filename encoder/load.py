@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,9 +18,13 @@ from ..common.extras import install_command
 from ..protocol.errors import ImageError, InvalidValue
 from ..protocol.keys import EncoderIdentity
 from .devices import AUTO, CPU, resolve_device
+from .hub.model_files import get_cache_directory
+from .naming import derive_name, quote_spec, suggest_name
+from .native.packed_cache import evict_after_packing
+from .presets import PRESETS
 from .runtimes import require_extra
 from .spec import Kind, Spec
-from .unsupported import UnsupportedSetting
+from .unsupported import UnsupportedPreprocessing, UnsupportedSetting
 
 if TYPE_CHECKING:
     from .models.image_encoder import ImageEncoder
@@ -57,6 +62,21 @@ def load(text: str, threads: int = 1, device: str = CPU, on_progress: ProgressCa
     """
     spec = Spec.parse(text)
     spec.check_device(device)
+    preset_files = [name for preset in PRESETS.values() for name in preset.packed_names]
+    with evict_after_packing(get_cache_directory(), preset_files):
+        encoder = _load_fastest(text, threads, device, on_progress)
+    advice = suggest_name(spec)
+    if advice and encoder.identity.name == derive_name(spec):  # An export has a name of its own.
+        _log.warning("%s", advice)
+    if spec.kind in (Kind.HUGGINGFACE, Kind.INT8):
+        from .models.omissions import log_omissions
+
+        log_omissions(spec)
+    return encoder
+
+
+def _load_fastest(text: str, threads: int, device: str, on_progress: ProgressCallback | None) -> Encoder:
+    spec = Spec.parse(text)
     if spec.kind is Kind.PRESET:
         return _load_preset(spec, threads, on_progress)
     if spec.kind is Kind.INT8:
@@ -99,22 +119,22 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
                 from .hub import model as hub
                 from .models import backbone, huggingface
             if spec.is_projected:
-                return huggingface.load_projected(spec.source)
-            model = hub.resolve_model(spec.source)
+                return huggingface.load_projected(spec.source, spec.name)
+            model = hub.resolve_model(spec.source, spec.name)
             if model.is_known_vit and not spec.is_pooled:
                 try:
-                    return huggingface.load(spec.source)
+                    return huggingface.load(spec.source, spec.name)
                 except UnsupportedSetting as error:
                     _log.info("using transformers' own code: %s", error)
             return backbone.load(model, is_pooled=spec.is_pooled)
         case Kind.VIT:
             with require_extra("encoder"):
                 from .models import vit_file
-            return vit_file.load(spec.source)
+            return vit_file.load(spec.source, spec.name)
         case Kind.ONNX:
             with require_extra("onnx"):
                 from .models import onnx_file
-            return onnx_file.load(spec.source, threads)
+            return onnx_file.load(spec.source, threads, spec.name)
         case Kind.PROFILE:
             with require_extra("onnx"):
                 from .shortcuts import profile_loader
@@ -126,7 +146,6 @@ def load_reference(text: str, threads: int = 1) -> Encoder:
 def _load_preset(spec: Spec, threads: int, on_progress: ProgressCallback | None = None) -> Encoder:
     with require_extra("images"):
         from .models import preset_encoder
-        from .presets import PRESETS
     return preset_encoder.load(PRESETS[spec.source], threads, on_progress, is_pooled=spec.is_pooled)
 
 
@@ -136,19 +155,28 @@ def _load_without_torch(spec: Spec, threads: int) -> Encoder:
         from .hub.model import resolve_model
         from .models.native_model import NativeModel
     try:
-        model = resolve_model(spec.source)
+        model = resolve_model(spec.source, spec.name)
         native = NativeModel(model, spec.output)
         if spec.kind is Kind.INT8:
             encoder = native.open_quantized(threads)
         else:
             encoder = native.open_lossless(threads, allow_float=True)
     except UnsupportedSetting as error:
-        raise InvalidValue(
-            f"{error}. The native runtime does not implement this. Run the model as hf:{spec.source}{spec.output} "
-            f"with the {error.extra} extra: {install_command(error.extra)}"
-        ) from error
+        raise InvalidValue(_suggest_transformers(spec, error)) from error
     model.check_unchanged()
     return encoder
+
+
+def _suggest_transformers(spec: Spec, error: UnsupportedSetting) -> str:
+    other = replace(spec, kind=Kind.HUGGINGFACE)
+    limit = "The native runtime does not implement this"
+    if spec.is_projected and isinstance(error, UnsupportedPreprocessing):
+        other = replace(other, is_projected=False)
+        limit = "With that setting, there is no ?output=projected"
+    return (
+        f"{error}. {limit}. Run the model as {quote_spec(other)} "
+        f"with the {error.extra} extra: {install_command(error.extra)}"
+    )
 
 
 def _load_native(spec: Spec, threads: int) -> Encoder | None:
@@ -158,7 +186,7 @@ def _load_native(spec: Spec, threads: int) -> Encoder | None:
     with require_extra("hf"):
         from .hub import model as hub
         from .models import runtime_choice
-    model = hub.resolve_model(spec.source)
+    model = hub.resolve_model(spec.source, spec.name)
     return runtime_choice.load_native(model, threads, spec.output) if model.is_known_vit else None
 
 

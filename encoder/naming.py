@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+from dataclasses import replace
 from pathlib import Path
 
 from ..protocol.keys import ENCODER_NAME_CHARS_MAX
@@ -14,8 +16,7 @@ _FORBIDDEN_CHARACTER = re.compile(r"[^!-?A-~]")  # A name is visible ASCII witho
 
 def is_hub_model(spec: Spec) -> bool:
     """Return whether `spec` names a model on the Hub. A directory of the same name takes precedence."""
-    is_path = spec.source.startswith(("/", "./", "../")) or os.path.isdir(spec.source)
-    return spec.kind in (Kind.HUGGINGFACE, Kind.INT8) and not is_path
+    return spec.kind in (Kind.HUGGINGFACE, Kind.INT8) and not spec.is_local_model
 
 
 def derive_name(spec: Spec) -> str:
@@ -23,11 +24,39 @@ def derive_name(spec: Spec) -> str:
 
     An ONNX file from `edgecache-encoder export` carries a name, which it uses instead.
     """
-    if is_hub_model(spec):
-        model = spec.source.partition("@")[0]
-    elif spec.kind in (Kind.HUGGINGFACE, Kind.INT8):
-        model = Path(spec.source).resolve().name
-    else:
-        model = Path(spec.source).stem
-    name = f"{spec.kind}:{_FORBIDDEN_CHARACTER.sub('-', model)}"
+    name = f"{spec.kind}:{_FORBIDDEN_CHARACTER.sub('-', _name_model(spec))}"
     return name[: ENCODER_NAME_CHARS_MAX - len(spec.output)] + spec.output
+
+
+def suggest_name(spec: Spec) -> str:
+    """Return advice to use `?name=` if a local model's name is not the one that its owner typed, or else ""."""
+    if spec.name or not spec.is_local_model:
+        return ""
+    model = _name_model(spec)
+    if spec.kind in (Kind.HUGGINGFACE, Kind.INT8) and model != os.path.basename(os.path.abspath(spec.source)):
+        reason = "after the link's target, so each new target will be another encoder"
+    elif _FORBIDDEN_CHARACTER.search(model):
+        reason = "with some characters replaced, so another model may get the same name"
+    else:
+        return ""
+    example = quote_spec(replace(spec, name="NAME"))
+    return f"the encoder is called {derive_name(spec)}, {reason}. To choose its name, use --encoder {example}"
+
+
+def quote_spec(spec: Spec) -> str:
+    """Return an `hf:`, `int8:`, `vit:` or `onnx:` spec as an argument for a shell."""
+    text = f"{spec.kind}:{spec.source}{spec.output}"
+    if spec.name:
+        separator = "&" if spec.output else "?"
+        text += f"{separator}name={spec.name}"
+    return shlex.quote(text)
+
+
+def _name_model(spec: Spec) -> str:
+    if spec.name:
+        return spec.name
+    if is_hub_model(spec):
+        return spec.source.partition("@")[0]
+    if spec.kind in (Kind.HUGGINGFACE, Kind.INT8):
+        return os.path.basename(os.path.realpath(spec.source))
+    return Path(spec.source).stem

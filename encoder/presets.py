@@ -41,6 +41,8 @@ class Preset:
     version: str = "1"
     sentencepiece: PresetFile | None = None
     """An optional form of `tokenizer.json` that loads faster. It gives the same IDs, so it is not in the identity."""
+    packed_names: tuple[str, ...] = ()
+    """The files of its packed towers, which are never evicted. Deriving these names would need the checkpoint."""
 
     @property
     def description(self) -> Description:
@@ -69,6 +71,7 @@ PRESETS = {
         Preprocessing(224, 224, mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225), shorter_side=256),
         recipes.DINOV2_SMALL,
         shape=(1 + 256, 384),
+        packed_names=("a43ccf7673bf60df73a5a3f6fe8504ce.vit",),
     ),
     SIGLIP_BASE: Preset(
         SIGLIP_BASE,
@@ -87,6 +90,11 @@ PRESETS = {
         Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),
         recipes.SIGLIP_BASE,
         shape=(1 + 196, 768),
+        packed_names=(
+            "aa87af669ad99bdfa34e408e1e5e8d78.vit",
+            "7e8a56a0e6056fdf9f9ddd71502091d4.vit",
+            "3b73cc95e24f42feee21cfcc1b3cd7fd.vit",
+        ),
     ),
     SIGLIP2_BASE: Preset(
         SIGLIP2_BASE,
@@ -107,6 +115,11 @@ PRESETS = {
         Preprocessing(224, 224, mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5), resample=BILINEAR),
         recipes.SIGLIP2_BASE,
         shape=(1 + 196, 768),
+        packed_names=(
+            "b5291d7ff053f3144bb3d0ff5fab1517.vit",
+            "0a44f816713ed50166991e1caf328fbb.vit",
+            "ffe890d10653a144764309b865fc98f5.vit",
+        ),
         sentencepiece=PresetFile(
             "tokenizer.model", 4_241_003, "61a7b147390c64585d6c3543dd6fc636906c9af3865a5548f27f31aee1d4c8e2"
         ),

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
+import re
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -24,6 +26,7 @@ POOLED_SUFFIX = "?output=pooled"
 PROJECTED_SUFFIX = "?output=projected"
 """Suffix of a model ID that selects the joint image-text embedding space."""
 PROFILE_SUFFIX = ".toml"
+NAME_CHARS_MAX = 128  # With its prefix and its output, a name then fits into that of an encoder.
 TINY_VERSION = "1"
 TINY_WEIGHTS = Path(__file__).parent / "models" / "tiny.safetensors"
 TINY_SHAPE = (64, 192)
@@ -50,12 +53,14 @@ class Spec:
     """A parsed encoder spec.
 
     `source` is a preset name, a model ID, a path or `python.path:factory`. It is empty for the bundled encoder.
+    A path has its `~` expanded. `name` is the value of `?name=`, which replaces the name of a file or directory.
     """
 
     kind: Kind
     source: str = ""
     is_projected: bool = False
     is_pooled: bool = False
+    name: str = ""
 
     @property
     def output(self) -> str:
@@ -66,6 +71,13 @@ class Spec:
     def embeds_text(self) -> bool:
         return self.is_projected or (self.kind is Kind.PRESET and self.source in TEXT_PRESET_NAMES)
 
+    @property
+    def is_local_model(self) -> bool:
+        """Whether `source` is the path of a model's directory or file."""
+        if self.kind in (Kind.HUGGINGFACE, Kind.INT8):
+            return bool(self.name) or not is_hub_id(self.source)
+        return self.kind in (Kind.VIT, Kind.ONNX)
+
     def check_device(self, device: str) -> None:
         """Raise `InvalidValue` if `device` is a GPU and this kind of encoder cannot be moved to one."""
         if device not in ("auto", "cpu") and self.kind not in (Kind.TINY, Kind.HUGGINGFACE, Kind.VIT, Kind.ONNX):
@@ -74,6 +86,23 @@ class Spec:
     @classmethod
     def parse(cls, text: str) -> Spec:
         """Parse a spec. Raises `InvalidValue` unless `text` has one of the forms in `SPEC_SYNTAX`."""
+        unnamed, name = _split_name(text)
+        spec = cls._parse_unnamed(unnamed)
+        if name is None:
+            return spec
+        if not re.fullmatch(r"[A-Za-z0-9._-]+", name) or not name.strip(".") or len(name) > NAME_CHARS_MAX:
+            raise InvalidValue(
+                f"encoder {text!a}: a name has 1 to {NAME_CHARS_MAX} ASCII letters, digits and ._-, and not only dots"
+            )
+        if not spec.is_local_model:
+            raise InvalidValue(
+                f"encoder {text!a}: ?name= is only for a local model's directory or file, as in "
+                "'int8:./current?name=shelf'. Presets, hub IDs, profiles and modules have their own names."
+            )
+        return replace(spec, name=name)
+
+    @classmethod
+    def _parse_unnamed(cls, text: str) -> Spec:
         if text == TINY:
             return cls(Kind.TINY)
         if (preset := text.partition("?")[0]) in PRESET_NAMES:
@@ -81,19 +110,45 @@ class Spec:
                 raise InvalidValue(f"encoder {text!a}: the only suffix of a preset is {POOLED_SUFFIX}")
             return cls(Kind.PRESET, preset, is_pooled=text != preset)
         if text.lower().endswith(PROFILE_SUFFIX) and text.isprintable():
-            return cls(Kind.PROFILE, text)
+            return cls(Kind.PROFILE, os.path.expanduser(text))
         kind, _, source = text.partition(":")
         if source and text.isprintable():
             if kind in (Kind.HUGGINGFACE, Kind.INT8) and "?" in source:
-                name = source.rpartition("?")[0]
-                if not name or (suffix := source.removeprefix(name)) not in (PROJECTED_SUFFIX, POOLED_SUFFIX):
-                    raise InvalidValue(f"encoder {text!a}: the suffix must be {PROJECTED_SUFFIX} or {POOLED_SUFFIX}")
-                return cls(Kind(kind), name, is_projected=suffix == PROJECTED_SUFFIX, is_pooled=suffix == POOLED_SUFFIX)
+                model = source.rpartition("?")[0]
+                if not model or (suffix := source.removeprefix(model)) not in (PROJECTED_SUFFIX, POOLED_SUFFIX):
+                    raise InvalidValue(
+                        f"encoder {text!a}: the suffix must be {PROJECTED_SUFFIX} or {POOLED_SUFFIX}, or ?name=NAME"
+                    )
+                return cls(Kind(kind), os.path.expanduser(model), suffix == PROJECTED_SUFFIX, suffix == POOLED_SUFFIX)
             if kind in (Kind.HUGGINGFACE, Kind.INT8, Kind.VIT, Kind.ONNX):
-                return cls(Kind(kind), source)
+                return cls(Kind(kind), os.path.expanduser(source))
             if kind == Kind.MODULE and all(source.partition(":")):
                 return cls(Kind.MODULE, source)
         raise InvalidValue(f"encoder {text!a}: expected {SPEC_SYNTAX}{_suggest_spec(text)}")
+
+
+def is_hub_id(source: str) -> bool:
+    """Return whether the source of an `hf:` or `int8:` spec is on the Hub. A directory takes precedence."""
+    return not (source.startswith(("/", "./", "../", "~")) or os.path.isdir(source))
+
+
+def _split_name(text: str) -> tuple[str, str | None]:
+    """Return a spec without its `name=` option, and that option's value if it has one."""
+    if os.path.exists(text.partition(":")[2]):  # A download may have kept the query of its URL.
+        return text, None
+    if re.search(r"\?(name|output)=[^/]*\?(name|output)=", text):
+        raise InvalidValue(f"encoder {text!a}: join the options with &, as in '{POOLED_SUFFIX}&name=shelf'")
+    base, _, query = text.rpartition("?")
+    options = query.split("&")
+    names = [option for option in options if option.startswith("name=")]
+    if not base or not names:
+        return text, None
+    options.remove(names[0])
+    if len(names) > 1 or (options and base.startswith((f"{Kind.ONNX}:", f"{Kind.VIT}:"))):
+        raise InvalidValue(f"encoder {text!a}: expected one name=, and output= only for hf: and int8: models")
+    if options:
+        base += "?" + "&".join(options)
+    return base, names[0].removeprefix("name=")
 
 
 def _suggest_spec(text: str) -> str:

@@ -1,8 +1,13 @@
-"""The error that separates a model that needs transformers from one that is damaged."""
+"""Separates a model that needs transformers from one that is damaged, or that transformers could not run either."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from ..protocol.errors import InvalidValue
+
+EXPORT_ADVICE = "export the model with one RGB input of a fixed size, and run it as onnx:FILE"
 
 
 class UnsupportedSetting(InvalidValue):
@@ -11,3 +16,32 @@ class UnsupportedSetting(InvalidValue):
     def __init__(self, message: str, extra: str = "hf") -> None:
         super().__init__(message)
         self.extra = extra
+
+
+class UnsupportedPreprocessing(UnsupportedSetting):
+    """Only transformers' own image processor can prepare the pixels, and `?output=projected` never runs it."""
+
+
+def check_has_rgb_input(config: Mapping[str, Any]) -> None:
+    channels = config.get("num_channels")
+    if channels not in (None, 3):
+        raise InvalidValue(f"its config.json has num_channels {channels!a:.40}, but images have 3: {EXPORT_ADVICE}")
+
+
+def check_torch_could_run(config: Mapping[str, Any]) -> None:
+    """Raise `InvalidValue` if the `config.json` of a refused model shows that installing torch would not help."""
+    check_has_rgb_input(config)
+    family = str(config.get("model_type"))
+    if family in ("siglip2", "siglip2_vision_model"):
+        raise InvalidValue(
+            "a NaFlex model (type 'siglip2') has no fixed image size: use a SigLIP 2 of fixed resolution, "
+            f"such as siglip2-base, or {EXPORT_ADVICE}"
+        )
+    if family == "vision-encoder-decoder":
+        raise InvalidValue(f"a model of type {family!a} generates text: save only model.encoder with save_pretrained")
+    if family == "vit_mae":
+        raise InvalidValue(
+            "a ViT-MAE gives different features for the same image: load it as a ViTModel, and save that"
+        )
+    if "num_frames" in config:
+        raise InvalidValue(f"a model of type {family!a} reads videos: {EXPORT_ADVICE}")

@@ -9,12 +9,13 @@ import msgspec
 import numpy as np
 
 from ...protocol.errors import InvalidValue
-from ..unsupported import UnsupportedSetting
+from ..unsupported import UnsupportedPreprocessing
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from PIL.Image import Image, Transpose
 
+_SIZE_KEYS = ("size", "crop_size", "pad_size")
 _NORMALIZATION_KEYS = ("image_mean", "image_std")
 # Options of transformers image processors that `preprocess_image` does not implement.
 _UNSUPPORTED_OPTIONS = (
@@ -89,13 +90,15 @@ def _parse_settings(config: dict[str, Any]) -> Preprocessing:
     if missing:
         raise InvalidValue(f"its image processor does not specify {', '.join(missing)}")
     if unsupported := [name for name in _UNSUPPORTED_OPTIONS if config.get(name)]:
-        raise UnsupportedSetting(f"its image processor has {', '.join(unsupported)}, which edgecache does not support")
+        raise UnsupportedPreprocessing(
+            f"its image processor has {', '.join(unsupported)}, which edgecache does not support"
+        )
     height, width, shorter_side = _parse_geometry(config)
     if config.get("do_pad") and (pad := _parse_size(config.get("pad_size"), "height")) not in (
         {},
         _make_size(height, width),
     ):
-        raise UnsupportedSetting(
+        raise UnsupportedPreprocessing(
             f"its image processor pads to {pad} (do_pad, pad_size), which edgecache does not support"
         )
     if config["resample"] not in _RESAMPLES:
@@ -135,12 +138,16 @@ def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, 
     crop = _parse_size(config.get("crop_size"), "height") if config.get("do_center_crop") else None
     kind = str(config.get("image_processor_type") or config.get("feature_extractor_type"))
     if kind.startswith(_UNSUPPORTED_PROCESSORS):
-        raise UnsupportedSetting(f"it has a {kind}, whose cropping rules edgecache does not support")
+        raise UnsupportedPreprocessing(f"it has a {kind}, whose cropping rules edgecache does not support")
     uses_crop_pct = kind.startswith(_CROP_PCT_PROCESSOR)
     is_square = kind.startswith(_SQUARE_PROCESSORS) if crop is not None else not uses_crop_pct
     size = _parse_size(config.get("size"), "height" if is_square else "shortest_edge")
     if invalid := [side for side in [*size.values(), *(crop or {}).values()] if side not in range(1, _SIDE_MAX + 1)]:
         raise InvalidValue(f"its image processor has a side of {invalid[0]!a} pixels, expected 1 to {_SIDE_MAX}")
+    # The size before a crop has always worked as a float, and its spelling is in those models' fingerprints.
+    if crop is None or uses_crop_pct or _has_float(config.get("crop_size")):
+        size = convert_whole_floats(size)
+        crop = convert_whole_floats(crop)
     if uses_crop_pct and set(size) == {"shortest_edge"}:
         side, crop_pct = size["shortest_edge"], config.get("crop_pct", 224 / 256)
         if not isinstance(crop_pct, int | float) or not 0 < crop_pct <= 1:
@@ -152,7 +159,9 @@ def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, 
         return crop["height"], crop["width"], size["shortest_edge"]
     if crop is not None and set(size) == {"height", "width"} and all(crop[side] <= size[side] for side in size):
         return crop["height"], crop["width"], (size["height"], size["width"])
-    error_type = UnsupportedSetting if crop else InvalidValue  # Without a crop, no runtime gets images of one size.
+    error_type = (
+        UnsupportedPreprocessing if crop else InvalidValue
+    )  # Without a crop, no runtime gets images of one size.
     raise error_type(
         f"its image processor specifies size {size} and crop_size {crop}: expected a height and width, "
         "or a shortest edge, and optionally a crop that fits inside it"
@@ -164,6 +173,8 @@ def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
 
     Older configurations use a single number, which is stored under `scalar_key`. The key "height" implies a square.
     """
+    if isinstance(value, float):
+        value = convert_whole_floats(value)
     if isinstance(value, int):
         return _make_size(value, value) if scalar_key == "height" else {scalar_key: value}
     if isinstance(value, list | tuple) and len(value) == 2:
@@ -171,6 +182,26 @@ def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
     if isinstance(value, str | float):
         raise InvalidValue(f"its image processor has a size of {value!a:.40}, expected an integer")
     return {name: side for name, side in dict(value or {}).items() if side is not None}
+
+
+def convert_sizes(config: dict[str, Any]) -> dict[str, Any]:
+    """Return those sizes of a processor configuration that are written as floats, as integers."""
+    return {name: convert_whole_floats(config[name]) for name in _SIZE_KEYS if _has_float(config.get(name))}
+
+
+def convert_whole_floats(value: Any) -> Any:
+    """Return a setting with 224 in place of 224.0, also inside a list or a dictionary."""
+    if isinstance(value, dict):
+        return {name: convert_whole_floats(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(convert_whole_floats, value))
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    return value
+
+
+def _has_float(size: object) -> bool:
+    return repr(convert_whole_floats(size)) != repr(size)
 
 
 def _make_size(height: int, width: int) -> dict[str, int]:

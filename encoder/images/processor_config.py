@@ -6,11 +6,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from ...protocol.errors import InvalidValue
+from ..file_access import read_json
 from ..unsupported import UnsupportedSetting
-from .preprocessing import BICUBIC, BILINEAR, Preprocessing, parse_preprocessing
+from .preprocessing import BICUBIC, BILINEAR, Preprocessing, convert_whole_floats, parse_preprocessing
 
 PREPROCESSOR_CONFIG = "preprocessor_config.json"
 PROCESSOR_CONFIG = "processor_config.json"  # Newer releases of transformers nest the settings in this file.
@@ -39,17 +37,23 @@ _CLASS_SUFFIX = re.compile(r"(ImageProcessor(Fast|Pil)?|FeatureExtractor)$")
 
 def read_preprocessing(directory: Path) -> Preprocessing:
     """Return the preprocessing of the model in `directory`. Raises `UnsupportedSetting` or `InvalidValue`."""
+    settings = read_model_settings(directory)
+    return parse_with_defaults(settings, find_class_name(settings, directory))
+
+
+def read_model_settings(directory: Path) -> dict[str, Any]:
+    """Return the image processor's settings from the file that transformers prefers."""
     settings = read_settings(directory / PROCESSOR_CONFIG)
     if settings is None:
         settings = read_settings(directory / PREPROCESSOR_CONFIG) or {}
-    return parse_with_defaults(settings, find_class_name(settings, directory))
+    return settings
 
 
 def read_settings(path: Path) -> dict[str, Any] | None:
     """Return the image processor's settings in a file of either layout, or None if it is missing or has none."""
     if not path.is_file():
         return None
-    content = _read_json(path)
+    content = read_json(path, dict[str, Any])
     settings = content.get("image_processor") if path.name == PROCESSOR_CONFIG else content
     return settings if isinstance(settings, dict) else None
 
@@ -60,8 +64,14 @@ def find_class_name(settings: dict[str, Any], directory: Path) -> str:
         return str(name)
     if not (directory / "config.json").is_file():
         return ""
-    config = _read_json(directory / "config.json")
+    config = read_json(directory / "config.json", dict[str, Any])
     return str(config.get("image_processor_type") or _CLASS_BY_MODEL_TYPE.get(str(config.get("model_type")), ""))
+
+
+def name_known_class(class_name: str) -> str | None:
+    """Return what transformers now calls one of the processors in `CLASS_DEFAULTS`, or None for any other."""
+    kind = _CLASS_SUFFIX.sub("", class_name)
+    return f"{kind}ImageProcessor" if kind in CLASS_DEFAULTS else None
 
 
 def parse_with_defaults(settings: dict[str, Any], class_name: str) -> Preprocessing:
@@ -75,14 +85,7 @@ def parse_with_defaults(settings: dict[str, Any], class_name: str) -> Preprocess
     if kind == "ConvNext" and settings.get("do_center_crop"):
         raise UnsupportedSetting("its image processor has do_center_crop, which would crop a second time")
     complete = CLASS_DEFAULTS[kind] | settings | {"image_processor_type": kind}
-    side = complete["size"]
+    side = convert_whole_floats(complete["size"])
     if isinstance(side, int):
         complete["size"] = {"height": side, "width": side} if complete["default_to_square"] else {"shortest_edge": side}
     return parse_preprocessing(complete)
-
-
-def _read_json(path: Path) -> dict[str, Any]:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
-    except (OSError, ValueError, msgspec.MsgspecError) as error:
-        raise InvalidValue(f"{path} cannot be read: {error}") from error

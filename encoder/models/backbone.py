@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,17 @@ from torch import Tensor, nn
 from ...protocol.errors import InvalidValue
 from ..description import Description
 from ..hub.model import Model, is_timm_config
-from ..images.preprocessing import Preprocessing
-from ..native.checkpoint import find_own_files, index_files, read_config
+from ..images.preprocessing import Preprocessing, convert_sizes
+from ..images.processor_config import read_model_settings
+from ..native.checkpoint import DEFAULTS, read_config, read_layout
 from ..native.heads import choose_classifier_pooling
 from ..runtimes import Array, require_extra
 from ..spec import POOLED_SUFFIX
+from ..unsupported import EXPORT_ADVICE, check_torch_could_run
+from .misreadings import TOWER_FIRST, misleads_transformers
+from .pretrained import JOINT_MODULES, load_model, load_processor
 from .torch_encoder import ModuleEncoder, check_finite_weights
 from .variants import check_aspect_ratio, choose_backbone_decoding, hash_variant, list_backbone_files
-
-_JOINT_MODULES = ("text_model.", "text_projection.", "visual_projection.", "logit_scale", "logit_bias")
 
 _Transform = Callable[[Image.Image], Array]
 """Maps an RGB image to pixels (3, height, width)."""
@@ -59,15 +62,21 @@ def load(model: Model, *, is_pooled: bool = False) -> BackboneEncoder:
         tower = tower_type(model.directory, is_pooled).eval()
         check_finite_weights(tower)
         (height, width), shape = _probe_shapes(tower)
-    except InvalidValue:
-        raise
     except Exception as error:  # Both libraries raise arbitrary exceptions for files and models they cannot use.
-        raise InvalidValue(f"cannot run {model.name} as an image encoder: {type(error).__name__}: {error}") from error
+        check_torch_could_run(config)
+        if isinstance(error, InvalidValue):
+            raise
+        cause = f"{type(error).__name__}: {error}"
+        if "auto_map" in config and config.get("model_type") not in transformers.CONFIG_MAPPING:
+            cause = f"it needs custom code, which is never run. Instead, {EXPORT_ADVICE}"
+        raise InvalidValue(f"cannot run {model.name} as an image encoder: {cause}") from error
     decoding = choose_backbone_decoding(height, width)
     if is_pooled and model.is_known_vit:  # The native runtime shares this identity.
         digests = hash_variant(model, POOLED_SUFFIX)
     else:
         digests = model.hash_files(list_backbone_files(model))
+        if model.is_known_vit and misleads_transformers(model.directory, ""):
+            digests.append(TOWER_FIRST)
     return BackboneEncoder(
         model.describe(digests, decoding, shape, POOLED_SUFFIX if is_pooled else ""), decoding, tower
     )
@@ -94,24 +103,21 @@ class _TransformersTower(nn.Module):
 
     def __init__(self, directory: Path, is_pooled: bool) -> None:
         super().__init__()
-        transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
-        transformers.utils.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        sizes = {}
+        with suppress(InvalidValue):  # transformers also reads some files that are not strictly JSON.
+            sizes = convert_sizes(read_model_settings(directory))
         # Pillow's backend gives the same pixels whether or not a device has torchvision.
-        self._processor = transformers.AutoImageProcessor.from_pretrained(
-            directory, trust_remote_code=False, use_fast=False
-        )
-        model, loading = transformers.AutoModel.from_pretrained(
-            directory, use_safetensors=True, trust_remote_code=False, dtype=torch.float32, output_loading_info=True
-        )
+        self._processor = load_processor(directory, use_fast=False, **sizes)
+        model, random = load_model(directory)
         self.model: Any = getattr(model, "vision_model", model)
         self._pooling = None
-        if is_pooled:
-            self._pooling = choose_classifier_pooling(read_config(directory), index_files(find_own_files(directory)))
+        config = read_config(directory)
+        if is_pooled and config.get("model_type") in DEFAULTS:
+            self._pooling = choose_classifier_pooling(config, read_layout(directory).tensors)
         has_pooler = is_pooled and self._pooling is None
         self._output = "pooler_output" if has_pooler else "last_hidden_state"
-        # transformers would silently initialize these weights at random. Classifiers have no pooler or text tower.
-        random = sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]]))
-        unused = _JOINT_MODULES if has_pooler else (*_JOINT_MODULES, "pooler.", "vision_model.head.")
+        # Classifiers have no pooler or text tower.
+        unused = JOINT_MODULES if has_pooler else (*JOINT_MODULES, "pooler.", "vision_model.head.")
         if used := [name for name in random if not name.startswith(unused)]:
             raise InvalidValue(f"its weights lack {len(used)} tensors, such as {used[0]}")
 

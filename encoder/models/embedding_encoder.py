@@ -15,21 +15,23 @@ from ..hub.model_files import get_cache_directory
 from ..native.checkpoint import find_weight_files, index_checkpoint, read_config
 from ..native.float_layers import Weights
 from ..native.heads import load_head
+from ..native.tensor_names import JOINT_FAMILIES
 from ..native.text_tower import TextTower, count_positions
 from ..presets import PresetFile
 from ..runtimes import Array
 from ..spec import PROJECTED_SUFFIX
 from .image_encoder import ImageEncoder
+from .misreadings import mistook_backup_in_0_8
 from .native_encoder import NativeEncoder
-from .tokenizer import TOKENIZER, TOKENIZER_CONFIG, OptionalTokenizer
-from .variants import choose_backbone_decoding, preprocess_like_transformers, was_misread
+from .tokenizer import OptionalTokenizer, list_tokenizer_files
+from .variants import choose_backbone_decoding, preprocess_like_transformers
 
 
 class EmbeddingEncoder(ImageEncoder):
     """Encodes an image as its embedding, followed by the tokens of `base` unless `description` has only one token.
 
-    With `is_projected`, the embedding is in the model's joint space, and texts are accepted too. `sentencepiece` is as
-    for `OptionalTokenizer`.
+    With `is_projected`, the embedding is in the model's joint space, and a model with a text tower accepts texts too.
+    `sentencepiece` is as for `OptionalTokenizer`.
     """
 
     is_model_reentrant = True
@@ -50,9 +52,11 @@ class EmbeddingEncoder(ImageEncoder):
         config, weights = read_config(directory), Weights(base.tower.kernel, index_checkpoint(directory))
         self.head = load_head(weights, config, is_projected=is_projected)
         self._texts = None
-        if is_projected:
+        if is_projected and config["model_type"] in JOINT_FAMILIES:
             weights_id = base.identity.fingerprint.hex()
-            if was_misread(directory, PROJECTED_SUFFIX):  # 0.8.0 may have packed another text tower under that ID.
+            if mistook_backup_in_0_8(
+                directory, PROJECTED_SUFFIX
+            ):  # It may have packed another text tower under that ID.
                 weights_id = description.identity.fingerprint.hex()
             self._texts = _TextEncoder(directory, weights, weights_id, sentencepiece)
         release_free_memory()
@@ -81,9 +85,9 @@ class _TextEncoder:
     """Embeds texts with files that are read on demand, and that must therefore still be the ones in the identity."""
 
     def __init__(self, directory: Path, weights: Weights, weights_id: str, sentencepiece: PresetFile | None) -> None:
-        self._paths = [*find_weight_files(directory), directory / TOKENIZER, directory / TOKENIZER_CONFIG]
-        self._versions = self._read_versions()
         config = read_config(directory)
+        self._paths = [*find_weight_files(directory), *list_tokenizer_files(directory, config["model_type"])]
+        self._versions = self._read_versions()
         self._tokenizer = OptionalTokenizer(directory, config["model_type"], count_positions(weights), sentencepiece)
         self._tower = None
         if not self._tokenizer.is_disabled:  # Packing takes seconds and disk space.

@@ -9,28 +9,28 @@ from __future__ import annotations
 from pathlib import Path
 
 import torch
-import transformers
 
 from ...protocol.errors import InvalidValue
 from ..hub.model import resolve_model
 from ..images.preprocessing import Preprocessing, parse_preprocessing
 from ..spec import PROJECTED_SUFFIX
 from . import checkpoint
+from .pretrained import load_processor
 from .projected import ProjectedEncoder, Projector
 from .torch_encoder import TorchEncoder
-from .variants import hash_variant
+from .variants import check_is_projectable, hash_variant
 
 
-def load(source: str) -> TorchEncoder:
+def load(source: str, name: str = "") -> TorchEncoder:
     """Load a vision tower from a directory or from the Hub (ORG/NAME or ORG/NAME@REVISION).
 
-    The features are transformers' `last_hidden_state`, including the class token.
+    The features are transformers' `last_hidden_state`, including the class token. `name` is the spec's `?name=`.
 
     Raises:
         InvalidValue: If `source` does not contain a usable model.
         EncoderUnavailable: If a download is needed and the Hub is unreachable.
     """
-    model = resolve_model(source)
+    model = resolve_model(source, name)
     directory = model.directory
     tower = checkpoint.load(directory)
     preprocessing = _load_preprocessing(directory)
@@ -46,10 +46,11 @@ def load(source: str) -> TorchEncoder:
     return TorchEncoder(description, preprocessing, tower)
 
 
-def load_projected(source: str) -> ProjectedEncoder:
+def load_projected(source: str, name: str = "") -> ProjectedEncoder:
     """Load a CLIP or SigLIP model that embeds images and text in one space. Sources and errors are as for `load`."""
-    model = resolve_model(source)
+    model = resolve_model(source, name)
     directory = model.directory
+    check_is_projectable(model)
     projector = Projector(directory)
     preprocessing = _load_preprocessing(directory)
     if not preprocessing.height == preprocessing.width == projector.side:
@@ -66,10 +67,8 @@ def load_projected(source: str) -> ProjectedEncoder:
 
 def _load_preprocessing(directory: Path) -> Preprocessing:
     """Load the model's image processor with transformers and convert its settings. Raises `InvalidValue` on failure."""
-    transformers.utils.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     try:
-        processor = transformers.AutoImageProcessor.from_pretrained(directory, trust_remote_code=False)
-        return parse_preprocessing(processor.to_dict())
+        return parse_preprocessing(load_processor(directory).to_dict())
     except InvalidValue:
         raise
     except ImportError as error:  # The cause has the details, such as a torchvision built for another torch.

@@ -64,7 +64,7 @@ class ImageEncoder:
         """Return the embedding (1, dim) of a wrapped text. Encoders with a text tower override this."""
         raise UnsupportedImage(
             "this encoder does not accept text: use siglip-base or siglip2-base, "
-            "or run CLIP or SigLIP as hf:ID?output=projected or int8:ID?output=projected"
+            "or run CLIP or SigLIP as hf:ID?output=projected or int8:ID?output=projected, saved with its text tower"
         )
 
     def prepare_pixels(self, image: Image.Image) -> NDArray[np.float32]:

@@ -19,8 +19,9 @@ from ..native.load import NeedsFloat
 from ..spec import PROJECTED_SUFFIX, Kind
 from .embedding_encoder import EmbeddingEncoder, PooledEncoder
 from .image_encoder import ImageEncoder
+from .misreadings import TOWER_FIRST, mistook_head_in_0_9
 from .native_encoder import NativeEncoder
-from .variants import choose_backbone_decoding, hash_variant, list_settings_files
+from .variants import check_is_projectable, choose_backbone_decoding, hash_variant, list_settings_files
 
 _log = logging.getLogger(__name__)
 
@@ -40,6 +41,8 @@ class NativeModel:
         self._output = output
         self._is_projected = output == PROJECTED_SUFFIX
         self._config = read_config(model.directory)
+        if self._is_projected:  # Check this first, because torch would not help.
+            check_is_projectable(model)
         self._architecture = Checkpoint(model.directory).shape
         self._preprocessing = preprocessing or read_preprocessing(model.directory)
         plan = recipes.FLOAT32.make_plan(self._architecture, self._preprocessing.height, self._preprocessing.width)
@@ -100,6 +103,8 @@ class NativeModel:
     def _describe_quantized(self, output: str, recipe: recipes.Recipe) -> Description:
         model = self._model
         digests = model.hash_files([*find_weight_files(model.directory), *list_settings_files(model, output)])
+        if mistook_head_in_0_9(model.directory, output):
+            digests.append(TOWER_FIRST)
         digests.append(("recipe", sha256(recipe.fingerprint.encode()).digest()))
         return model.describe(digests, self._preprocessing, self._shapes[output], output, Kind.INT8)
 

@@ -20,6 +20,7 @@ import numpy as np
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import ENCODER_NAME_CHARS_MAX, EncoderIdentity
 from ..description import Description, compute_fingerprint
+from ..file_access import open_model_file
 from ..images.preprocessing import BILINEAR, Preprocessing, parse_preprocessing
 from ..images.processor_config import (
     PREPROCESSOR_CONFIG,
@@ -49,15 +50,18 @@ class FileMetadata(msgspec.Struct, frozen=True):
     preprocessing: Preprocessing
 
 
-def load(source: str, threads: int) -> ImageEncoder:
-    """Load an encoder from the ONNX file at `source`. Raises `InvalidValue` if it is unreadable or unsuitable."""
+def load(source: str, threads: int, name: str = "") -> ImageEncoder:
+    """Load an encoder from the ONNX file at `source`. With `name`, it has the identity of a copy called NAME.onnx.
+
+    Raises `InvalidValue` if the file is unreadable or unsuitable.
+    """
     path = Path(source)
-    try:
+    with open_model_file(path):
         graph, digest = OnnxGraph.from_file(path, threads)
         original = read_seal(path, digest) if SEAL_KEY in graph.metadata else None
-    except OSError as error:
-        raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
     metadata = _parse_metadata(graph.metadata)
+    if metadata and name:
+        raise InvalidValue(f"{path.name} is an export of edgecache-encoder, named {metadata.name}: remove ?name=")
     output = _find_feature_output(graph)
     preprocessing = metadata.preprocessing if metadata else _read_adjacent_config(path, graph)
 
@@ -69,8 +73,9 @@ def load(source: str, threads: int) -> ImageEncoder:
 
     shape = _probe_shape(tower, graph, preprocessing)
     _log_output(path, graph, output, shape)
-    fingerprint = original or compute_fingerprint([(path.name, digest)], preprocessing, shape)
-    name = metadata.name if metadata else derive_name(Spec(Kind.ONNX, source))
+    file_name = f"{name}.onnx" if name else path.name
+    fingerprint = original or compute_fingerprint([(file_name, digest)], preprocessing, shape)
+    name = metadata.name if metadata else derive_name(Spec(Kind.ONNX, source, name=name))
     identity = EncoderIdentity(name[:ENCODER_NAME_CHARS_MAX], metadata.version if metadata else "local", fingerprint)
     encoder = ImageEncoder(Description(identity, shape), preprocessing, tower)
     encoder.runtime, encoder.device = "onnx", "cpu" if graph.providers[0] == "CPUExecutionProvider" else "cuda"

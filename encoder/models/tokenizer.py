@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import string
 import threading
 import unicodedata
 from collections.abc import Iterator
@@ -14,25 +13,29 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
 from ...common.extras import install_command
 from ...common.heap import release_free_memory
 from ...protocol.errors import ImageError, ImageTooLarge, InvalidValue, UnsupportedImage
 from ...protocol.texts import NO_TRUNCATION, read_truncation, unwrap_text
+from ..file_access import open_model_file, read_json
+from ..hub.model_files import SPIECE, TOKENIZER, TOKENIZER_CONFIG
 from ..presets import PresetFile
-from .gemma_tokenizer import GemmaTokenizer
+from .sentencepiece_tokenizers import GemmaTokenizer, SiglipTokenizer, remove_punctuation
 
-TOKENIZER: Final = "tokenizer.json"
-TOKENIZER_CONFIG: Final = "tokenizer_config.json"
 # Bounds the time and memory spent on a text that is far longer than any model's context.
 TEXT_CHARS_MAX: Final = 100_000
 # SigLIP 2's tokenizer.json has 34 MB, takes 2 s to load and then occupies 100 MB. SigLIP's and CLIP's have about 2 MB.
 EAGER_FILE_BYTES_MAX: Final = 8_000_000
 
-_PUNCTUATION: Final = str.maketrans("▁", " ", string.punctuation)
-
 _log = logging.getLogger(__name__)
+
+
+def list_tokenizer_files(directory: Path, family: str) -> tuple[Path, Path]:
+    """Return the paths of a model's vocabulary and of its tokenizer's settings. Either file may be missing."""
+    vocabulary = directory / TOKENIZER
+    if family == "siglip" and not vocabulary.exists() and (directory / SPIECE).exists():
+        vocabulary = directory / SPIECE
+    return vocabulary, directory / TOKENIZER_CONFIG
 
 
 class OptionalTokenizer:
@@ -80,9 +83,9 @@ class OptionalTokenizer:
         except BaseException as error:
             if not _is_failure(error):
                 raise
-            if isinstance(error, ModuleNotFoundError) and error.name == "tokenizers":
+            if isinstance(error, ModuleNotFoundError) and error.name in ("tokenizers", "sentencepiece"):
                 # This is normal without the text extra, so it is not logged.
-                self._failure = f"text needs the tokenizers package: {install_command('text')} and restart the node"
+                self._failure = f"text needs the {error.name} package: {install_command('text')} and restart the node"
             else:
                 self._failure = f"text is disabled: {_explain_load_failure(error)}"
                 _log.warning("%s", self._failure)
@@ -116,15 +119,19 @@ class TextTokenizer:
 
         Raises `InvalidValue` if its files are unusable.
         """
-        path = directory / TOKENIZER_CONFIG
+        vocabulary, path = list_tokenizer_files(directory, family)
         with _explain_unreadable(directory):
-            config = msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
+            config = read_json(path, dict[str, Any]) if path.exists() else {}
         self._tokens_max = tokens_max
         self._lowercase = family == "siglip"
         # SigLIP 2 checkpoints have the same model type, but use Gemma's tokenizer and keep punctuation.
         self._canonicalize = config.get("tokenizer_class") == "SiglipTokenizer"
         self._backend: _JsonTokenizer | GemmaTokenizer
-        if gemma_model is None:
+        if vocabulary.name == SPIECE and self._canonicalize:
+            import_module("sentencepiece")  # A missing package must not look like a damaged file.
+            with _explain_unreadable(directory), open_model_file(vocabulary) as file:
+                self._backend = SiglipTokenizer(file.read(), config)
+        elif gemma_model is None:
             self._backend = _JsonTokenizer(directory, trims_spaces=self._canonicalize)
         else:
             self._backend = GemmaTokenizer(gemma_model, config)
@@ -155,12 +162,14 @@ class TextTokenizer:
         return tokens + self._padding * (self._tokens_max - len(tokens))
 
     def _normalize(self, text: str) -> str:
+        if isinstance(self._backend, SiglipTokenizer):
+            return text
         text = text.lower() if self._lowercase else text
         if not self._canonicalize:
             return text
         # SigLIP's tokenizer.json differs from the original tokenizer: it keeps "/", "<" and ">", and it drops the
         # second of two combining accents.
-        return unicodedata.normalize("NFC", " ".join(text.translate(_PUNCTUATION).split()))
+        return unicodedata.normalize("NFC", remove_punctuation(text.replace("▁", " ")))
 
     def _find_pad_id(self, config: dict[str, Any]) -> int:
         pad = config.get("pad_token")
@@ -178,7 +187,7 @@ class _JsonTokenizer:
 
         if not (directory / TOKENIZER).exists():
             raise InvalidValue(f"the model lacks {TOKENIZER}")
-        with _explain_unreadable(directory):
+        with _explain_unreadable(directory), open_model_file(directory / TOKENIZER):
             tokenizer: Any = Tokenizer.from_file(str(directory / TOKENIZER))  # Its interface depends on the release.
         if trims_spaces and tokenizer.normalizer is not None:
             # Normalization turns invisible characters into spaces, which SentencePiece trims.
@@ -220,12 +229,15 @@ def _is_failure(error: BaseException) -> bool:
 
 
 def _describe(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}"
+    return str(error) if isinstance(error, InvalidValue) else f"{type(error).__name__}: {error}"
 
 
 def _explain_load_failure(error: BaseException) -> str:
     if isinstance(error, InvalidValue):
-        return f"{error}. Restore the model's {TOKENIZER} and {TOKENIZER_CONFIG}, and restart the node."
+        return (
+            f"{str(error).rstrip('.')}. Restore the model's {TOKENIZER} and {TOKENIZER_CONFIG}, "
+            "or copy those of its base model, and restart the node."
+        )
     return (
         f"the tokenizers package failed ({_describe(error)}). Check the model's {TOKENIZER}, "
         f"or run {_reinstall_command()} and restart the node."

@@ -18,6 +18,7 @@ from safetensors import SafetensorError
 from ...protocol.errors import InvalidValue
 from ...protocol.keys import EncoderIdentity
 from ..description import Description, compute_fingerprint
+from ..file_access import open_model_file
 from ..images.preprocessing import Preprocessing
 from ..naming import derive_name
 from ..spec import Kind, Spec
@@ -27,13 +28,11 @@ from .vit import VisionTransformer, VitShape
 DEPTH_MAX = 512  # Prevents a header from exhausting memory with modules. The file size already bounds the tensors.
 
 
-def load(source: str) -> TorchEncoder:
+def load(source: str, name: str = "") -> TorchEncoder:
     """Load an encoder from the safetensors file at `source`. Raises `InvalidValue` if it is unreadable or invalid."""
     path = Path(source)
-    try:
-        data = path.read_bytes()  # Read once, so that the fingerprint matches the loaded weights.
-    except OSError as error:
-        raise InvalidValue(f"{path} cannot be read: {error.strerror}") from error
+    with open_model_file(path) as file:
+        data = file.read()  # Read once, so that the fingerprint matches the loaded weights.
     model = deserialize_model(data)
     preprocessing = _read_preprocessing(data)
     side = model.shape.image_side
@@ -42,8 +41,9 @@ def load(source: str) -> TorchEncoder:
             f"{path.name} expects {side} × {side} pixels but resizes to {preprocessing.width} × {preprocessing.height}"
         )
     shape = model.shape.extra_tokens + model.shape.grid_side**2, model.shape.dim
-    fingerprint = compute_fingerprint([(path.name, sha256(data).digest())], preprocessing, shape)
-    identity = EncoderIdentity(derive_name(Spec(Kind.VIT, source)), "local", fingerprint)
+    file_name = f"{name}.safetensors" if name else path.name
+    fingerprint = compute_fingerprint([(file_name, sha256(data).digest())], preprocessing, shape)
+    identity = EncoderIdentity(derive_name(Spec(Kind.VIT, source, name=name)), "local", fingerprint)
     return TorchEncoder(Description(identity, shape), preprocessing, model)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, Literal
 
 import numpy as np
@@ -14,6 +14,9 @@ from .float_layers import Dense, LayerNorm, Weights, apply_transform, multiply
 from .layers import LOG2_E, Floats, Transform
 from .reference import exp2, sum_rows
 from .shape import VitShape
+from .tensor_names import JOINT_FAMILIES
+
+_WORDS = "text_model.embeddings.token_embedding.weight"
 
 Head = Callable[[Floats], Floats]
 """Maps an image's tokens (tokens, dim) to its embedding (1, dim)."""
@@ -24,8 +27,7 @@ def load_head(weights: Weights, config: Mapping[str, Any], *, is_projected: bool
     family = detect_family(config)
     shape = parse_shape(config)
     if is_projected:
-        check_has_text_tower(family)
-        weights.find("text_model.embeddings.token_embedding.weight")  # A classifier has the same model type.
+        check_has_projection(family, weights.tensors)
     pooling = choose_classifier_pooling(config, weights.tensors)
     if pooling == "mean":
         return lambda tokens: sum_rows(tokens.T).T / np.float32(len(tokens))
@@ -58,9 +60,14 @@ def measure_embedding_width(weights: Weights, config: Mapping[str, Any], *, is_p
     return embedding.size
 
 
-def check_has_text_tower(family: str) -> None:
-    if family not in ("clip", "siglip"):
+def check_has_projection(family: str, names: Container[str] = ()) -> None:
+    """Raise `InvalidValue` unless a model with the tensors `names` embeds images in a space that texts share."""
+    if family == "clip_vision_model" and "visual_projection.weight" in names:
+        return
+    if family not in JOINT_FAMILIES:
         raise InvalidValue(f"a model of type {family!a} has no text tower: expected clip or siglip, or no ?output=")
+    if _WORDS not in names:  # A classifier has the same model type.
+        raise InvalidValue(f"its weights lack {_WORDS}, so it has no text tower: remove ?output=projected")
 
 
 def choose_classifier_pooling(config: Mapping[str, Any], names: Iterable[str]) -> Literal["class token", "mean"] | None:

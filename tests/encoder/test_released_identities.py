@@ -115,7 +115,7 @@ FOLDERS = {
     "two files without an index": ["c33ebdbc fefb1235", "bb8e1388 181762f7", "1091c44a a9387809", "17f3a9f4 055f6694"],
     "pooler beside the tower": ["3f6bd4f1 8b25e974", "c7eb38bb b1b740e2", "4bd6e274 790e6ad3", "61a09f5e c9af89a3"],
     "float before the crop": ["511da4d1 8b25e974", "a0778298 6af5e85b", "a048af04 790e6ad3", "d3a324d7 3e507206"],
-    "vit with a second layernorm": ["18fc63d9 8b25e974", "94214ec7 6af5e85b", "1b0ef657 790e6ad3", "6c886040 3e507206"],
+    "vit with a second layernorm": ["18fc63d9 8b25e974", "94214ec7 6af5e85b", "1b0ef657 790e6ad3"],
 }
 
 
@@ -125,3 +125,22 @@ def test_folder_that_was_read_correctly_keeps_its_fingerprint_and_bits(layout, t
     save_folder(tmp_path, layout)
     for spec, released in zip(SPECS, FOLDERS[layout], strict=False):
         assert summarize(spec.format(tmp_path)) == released
+
+
+@pytest.mark.parametrize(
+    ("family", "spec", "released"),
+    [
+        ("deit", SPECS[0], "7cf39681"),
+        ("deit", SPECS[1], "1badb1a5"),
+        ("deit", SPECS[2], "ac818b07"),
+        ("deit", SPECS[3], "d799f194"),
+        ("vit", SPECS[3], "6c886040"),  # Our reader took the right norm, but transformers took the head's.
+    ],
+)
+def test_folder_that_was_misread_gets_a_new_fingerprint_and_the_right_bits(family, spec, released, tmp_path):
+    save_classifier(tmp_path, family)
+    _, expected = summarize(spec.format(tmp_path)).split()
+    save_folder(tmp_path, f"{family} with a second layernorm")
+    fingerprint, bits = summarize(spec.format(tmp_path)).split()
+    assert fingerprint != released
+    assert bits == expected

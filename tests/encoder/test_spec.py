@@ -28,11 +28,34 @@ FILES = [("model.safetensors", sha256(b"weights").digest()), ("config.json", sha
         ("hf:/models/a:b", Spec(Kind.HUGGINGFACE, "/models/a:b")),
         ("vit:models/m.safetensors", Spec(Kind.VIT, "models/m.safetensors")),
         ("onnx:models/m.onnx", Spec(Kind.ONNX, "models/m.onnx")),
+        ("int8:./v2?name=shelf.toml", Spec(Kind.INT8, "./v2", name="shelf.toml")),
+        ("hf:~/v2?name=shelf&output=pooled", Spec(Kind.HUGGINGFACE, "/people/a/v2", is_pooled=True, name="shelf")),
+        ("int8:/a?b?output=projected&name=A_1", Spec(Kind.INT8, "/a?b", is_projected=True, name="A_1")),
+        ("onnx:~/m.onnx?name=shelf", Spec(Kind.ONNX, "/people/a/m.onnx", name="shelf")),
+        ("onnx:m.onnx?download=true", Spec(Kind.ONNX, "m.onnx?download=true")),
+        ("~/fast.toml", Spec(Kind.PROFILE, "/people/a/fast.toml")),
         ("module:my.encoders:make", Spec(Kind.MODULE, "my.encoders:make")),
     ],
 )
-def test_every_spec_kind_parses(text: str, expected: Spec) -> None:
+def test_every_spec_kind_parses(text: str, expected: Spec, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/people/a")
     assert Spec.parse(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        *((f"int8:./a?name={name}", "1 to 128 ASCII") for name in ("", "..", "a/b", "a@2", "货架", "a\n", "x" * 129)),
+        *((f"{model}?name=a", "only for a local") for model in ("dinov2-small", "hf:org/a", "a.toml", "module:a:b")),
+        ("int8:./a?output=pooled?name=a", "join the options with &"),
+        ("int8:./a?name=a&name=b", "one name="),
+        ("int8:./a?name=a&size=2", "the suffix must be"),
+        ("onnx:a.onnx?name=a&output=pooled", "only for hf: and int8:"),
+    ],
+)
+def test_unusable_name_is_refused(text: str, message: str) -> None:
+    with pytest.raises(InvalidValue, match=message):
+        Spec.parse(text)
 
 
 @pytest.mark.parametrize(

@@ -207,7 +207,8 @@ def parse_encoders(value: object) -> tuple[str, ...]:
 
 def _split_specs(text: str) -> list[str]:
     """Split `text` at its commas, unless it is a single spec whose path contains them."""
-    if any(map(os.path.exists, (text, text.partition(":")[2].partition("?")[0]))):
+    paths = (text, text.partition(":")[2].partition("?")[0])
+    if any(os.path.exists(os.path.expanduser(path)) for path in paths):
         return [text]
     return _split_at_commas(text)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import io
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from edgecache.encoder.load import load
 from PIL import Image
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
 
@@ -87,3 +89,10 @@ def photograph() -> tuple[Image.Image, bytes]:
 def update_config(directory: Path, file: str, **changes: object) -> None:
     config = json.loads((directory / file).read_text())
     (directory / file).write_text(json.dumps(config | changes))
+
+
+def load_without_torch(spec):
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("torch", "transformers"):
+            patch.setitem(sys.modules, name, None)
+        return load(spec, device="auto")

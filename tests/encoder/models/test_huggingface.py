@@ -209,7 +209,7 @@ def test_a_damaged_directory_is_refused(clip_copy: Path, file: str, content: str
 
 def test_a_source_that_is_neither_directory_nor_id_is_refused() -> None:
     with pytest.raises(InvalidValue, match="neither a directory nor a model ID"):
-        huggingface.load("/no/such/directory")
+        huggingface.load("no/such/directory")
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """Tests for `int8:` models, and for `hf:` models on a device without torch."""
 
 import shutil
-import sys
 from unittest.mock import Mock
 
 import numpy as np
@@ -20,7 +19,17 @@ from edgecache.protocol.texts import wrap_text
 
 from tests.encoder.native.models import save_with_processor
 
-from .helpers import SQUARE, TEXT, VISION, photograph, saved, transformers, update_config, with_texts
+from .helpers import (
+    SQUARE,
+    TEXT,
+    VISION,
+    load_without_torch,
+    photograph,
+    saved,
+    transformers,
+    update_config,
+    with_texts,
+)
 
 POOLED, PROJECTED = "?output=pooled", "?output=projected"
 IMAGE, FILE = photograph()
@@ -29,13 +38,6 @@ IMAGE, FILE = photograph()
 @pytest.fixture(autouse=True)
 def _isolate(tmp_path, monkeypatch, one_thread):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-
-
-def load_without_torch(spec):
-    with pytest.MonkeyPatch.context() as patch:
-        for name in ("torch", "transformers"):
-            patch.setitem(sys.modules, name, None)
-        return load(spec, device="auto")
 
 
 def encode(encoder, file=FILE):
@@ -147,7 +149,32 @@ def test_unimplemented_setting_is_named_and_runs_on_transformers(setting, value,
 )
 def test_settings_of_the_processor_and_text_tower_are_not_ignored(file, changes, setting, tmp_path):
     update_config(with_texts("clip", tmp_path), file, **changes)
-    assert_needs_transformers(f"{tmp_path}{PROJECTED}", setting)
+    output = "" if setting == "swin" else PROJECTED  # It has no such output, even with transformers.
+    assert_needs_transformers(f"{tmp_path}{output}", setting)
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"num_channels": 1}, "num_channels 1.*onnx:FILE"),
+        ({"model_type": "siglip2_vision_model"}, "NaFlex.*siglip2-base"),
+        ({"model_type": "vision-encoder-decoder"}, r"save only model\.encoder"),
+    ],
+)
+def test_model_that_torch_cannot_run_either_is_not_sent_there(changes, message, tmp_path):
+    update_config(saved("vit", tmp_path), "config.json", **changes)
+    for load_spec in (load_without_torch, load_reference):
+        with pytest.raises(InvalidValue, match=message) as raised:
+            load_spec(f"hf:{tmp_path}")
+        assert "hf extra" not in str(raised.value)
+
+
+def test_advice_keeps_the_name_and_drops_an_output_that_torch_lacks_too(tmp_path):
+    update_config(saved("clip", tmp_path), "preprocessor_config.json", size=24)
+    with pytest.raises(InvalidValue) as raised:
+        load(f"int8:{tmp_path}{PROJECTED}&name=shelf")
+    assert f" 'hf:{tmp_path}?name=shelf' " in str(raised.value)
+    assert load_reference(f"hf:{tmp_path}?name=shelf").identity.name == "hf:shelf"
 
 
 def test_missing_output_is_refused_before_packing(tmp_path):

@@ -197,3 +197,16 @@ async def test_node_logs_the_cached_output_and_warns_of_the_others(tmp_path: Pat
         await worker.close()
     assert "caching the output 'logits' as features of shape 1 × 3" in caplog.text
     assert [each.levelname for each in caplog.records if "outputs (logits, embedding)" in each.message] == ["WARNING"]
+
+
+def test_named_file_has_the_identity_of_a_copy(tmp_path: Path) -> None:
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps(CONFIG))
+    model = export_onnx(Pooled(), [torch.zeros(1, 3, 16, 16)], ["pooled"])
+    for name in ("model.onnx", "shelf.v2.onnx"):
+        (tmp_path / name).write_bytes(model)
+    assert load(f"onnx:{tmp_path}/model.onnx?name=shelf.v2").identity == load(f"onnx:{tmp_path}/shelf.v2.onnx").identity
+
+
+def test_export_keeps_its_name(tiny_file: Path) -> None:
+    with pytest.raises(InvalidValue, match=r"named edgecache/tiny: remove \?name="):
+        load(f"onnx:{tiny_file}?name=shelf")
