@@ -57,26 +57,33 @@ def open_weight_files(path: Path, file: BinaryIO) -> Iterator[dict[str, Content]
 
     Raises:
         InvalidValue: If a file is unreadable or outside the model's directory.
-        EncoderUnavailable: If a mapped file has changed during the block, so that the node loads the model again.
+        EncoderUnavailable: If a file has changed during the block, so that the node loads the model again.
     """
     contents: dict[str, Content] = {}
-    mapped: list[tuple[str, mmap.mmap, bytes]] = []
+    mapped_count = 0
     with ExitStack() as stack:
         for name in list_weight_names(file):
             try:
-                with open_model_file(_locate(path, name)) as weights:
-                    if os.fstat(weights.fileno()).st_size < MAPPED_BYTES_MIN or len(mapped) == MAPPED_FILES_MAX:
-                        contents[name] = weights.read()
-                        continue
-                    mapping = stack.enter_context(mmap.mmap(weights.fileno(), 0, access=mmap.ACCESS_READ))
+                location = _locate(path, name)
+                with open_model_file(location) as weights:
+                    content: Content
+                    if os.fstat(weights.fileno()).st_size < MAPPED_BYTES_MIN or mapped_count == MAPPED_FILES_MAX:
+                        content = weights.read()
+                    else:
+                        content = stack.enter_context(mmap.mmap(weights.fileno(), 0, access=mmap.ACCESS_READ))
+                        mapped_count += 1
             except (OSError, ValueError, RuntimeError) as error:
                 raise InvalidValue(f"{path.name} keeps weights in {name!a}, which cannot be used: {error}") from error
-            contents[name] = mapping
-            mapped.append((name, mapping, xxh3_128_digest(mapping)))
+            contents[name] = content
+            # This also runs after a failure, so that the node does not give up on a file that `cp` is still writing.
+            stack.callback(_check_unchanged, location, content, xxh3_128_digest(content))
         yield contents
-        for name, mapping, checksum in mapped:
-            if mapping.size() != len(mapping) or xxh3_128_digest(mapping) != checksum:
-                raise EncoderUnavailable(f"{name!a} changed while the model was loading")
+
+
+def _check_unchanged(path: Path, content: Content, checksum: bytes) -> None:
+    # Compare the size first, because reading beyond the end of a mapped file kills the process.
+    if not path.exists() or path.stat().st_size != len(content) or xxh3_128_digest(content) != checksum:
+        raise EncoderUnavailable(f"{path.name!a} changed while the model was loading")
 
 
 def _locate(model: Path, name: str) -> Path:

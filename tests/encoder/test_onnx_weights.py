@@ -100,8 +100,10 @@ def test_unusable_weights_are_refused_by_name(location, message, tmp_path):
 
 
 @needs_loader
-def test_weights_that_change_after_hashing_are_loaded_again(tmp_path):
+@pytest.mark.parametrize("copied_bytes", [0, ONES.nbytes])
+def test_weights_that_change_after_hashing_are_loaded_again(copied_bytes, tmp_path):
     path = save(tmp_path / "m.onnx", location="weights")
+    (tmp_path / "weights").write_bytes(bytes(copied_bytes))
     with pytest.raises(EncoderUnavailable, match="'weights' changed while"):
         OnnxGraph.from_file(path, 1, check=lambda digest: (tmp_path / "weights").write_bytes(ONES.tobytes()))
 
