@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 import msgspec
 
@@ -98,3 +98,14 @@ def read_json(path: Path, expected: type[_T]) -> _T:
         if json.detect_encoding(content) != "utf-8":
             remedy = "Save it as UTF-8 without a byte order mark."
         raise InvalidValue(f"{path.name} cannot be read: {error}. {remedy}") from error
+
+
+def convert_whole_floats(value: Any) -> Any:
+    """Return a setting with 224 in place of 224.0, also inside a list or a dictionary."""
+    if isinstance(value, dict):
+        return {name: convert_whole_floats(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(convert_whole_floats, value))
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    return value

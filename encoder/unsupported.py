@@ -41,7 +41,8 @@ def check_torch_could_run(config: Mapping[str, Any]) -> None:
         raise InvalidValue(f"a model of type {family!a} generates text: save only model.encoder with save_pretrained")
     if family == "vit_mae":
         raise InvalidValue(
-            "a ViT-MAE gives different features for the same image: load it as a ViTModel, and save that"
+            "a ViT-MAE gives different features for the same image: "
+            "load it as a ViTModel with add_pooling_layer=False, and save that"
         )
     if "num_frames" in config:
         raise InvalidValue(f"a model of type {family!a} reads videos: {EXPORT_ADVICE}")

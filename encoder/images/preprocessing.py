@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 
 from ...protocol.errors import InvalidValue
+from ..file_access import convert_whole_floats
 from ..unsupported import UnsupportedPreprocessing
 
 if TYPE_CHECKING:
@@ -187,17 +188,6 @@ def _parse_size(value: Any, scalar_key: str) -> dict[str, int]:
 def convert_sizes(config: dict[str, Any]) -> dict[str, Any]:
     """Return those sizes of a processor configuration that are written as floats, as integers."""
     return {name: convert_whole_floats(config[name]) for name in _SIZE_KEYS if _has_float(config.get(name))}
-
-
-def convert_whole_floats(value: Any) -> Any:
-    """Return a setting with 224 in place of 224.0, also inside a list or a dictionary."""
-    if isinstance(value, dict):
-        return {name: convert_whole_floats(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return type(value)(map(convert_whole_floats, value))
-    if isinstance(value, float) and value.is_integer():
-        return int(value)
-    return value
 
 
 def _has_float(size: object) -> bool:

@@ -6,9 +6,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-from ..file_access import read_json
+from ..file_access import convert_whole_floats, read_json
 from ..unsupported import UnsupportedSetting
-from .preprocessing import BICUBIC, BILINEAR, Preprocessing, convert_whole_floats, parse_preprocessing
+from .preprocessing import BICUBIC, BILINEAR, Preprocessing, parse_preprocessing
 
 PREPROCESSOR_CONFIG = "preprocessor_config.json"
 PROCESSOR_CONFIG = "processor_config.json"  # Newer releases of transformers nest the settings in this file.

@@ -20,26 +20,26 @@ from ..native.tensor_names import translate_name
 JOINT_MODULES = ("text_model.", "text_projection.", "visual_projection.", "logit_scale", "logit_bias")
 
 
-def load_model(directory: Path, model_class: Any = None) -> tuple[Any, list[str]]:
+def load_model(directory: Path, class_name: str = "") -> tuple[Any, list[str]]:
     """Return the model in float32, and the names of the weights that transformers has initialized at random.
 
-    `model_class` defaults to the choice of `AutoModel`. transformers raises arbitrary exceptions for unusable files.
+    `class_name` defaults to the choice of `AutoModel`. transformers raises arbitrary exceptions for unusable files.
     """
     _silence()
+    model_class = getattr(transformers, class_name or "AutoModel")
     source: Path | None = directory
     options: dict[str, Any] = {"dtype": torch.float32, "output_loading_info": True}
     settings = checkpoint.read_config(directory)
     if str(settings.get("model_type")) in checkpoint.DEFAULTS and not checkpoint.names_another_file(directory):
         config_class = transformers.CONFIG_MAPPING[settings["model_type"]]
-        model_class = model_class or transformers.MODEL_MAPPING[config_class]
+        if not class_name:
+            model_class = transformers.MODEL_MAPPING[config_class]
         options["config"] = config_class.from_dict(settings)
         layout = checkpoint.read_layout(directory)
         if not _is_plain(layout):
             source = None
             options["state_dict"] = _read_state(layout)
-    model, loading = (model_class or transformers.AutoModel).from_pretrained(
-        source, use_safetensors=True, trust_remote_code=False, **options
-    )
+    model, loading = model_class.from_pretrained(source, use_safetensors=True, trust_remote_code=False, **options)
     return model, sorted(map(str, [*loading["missing_keys"], *loading["mismatched_keys"]]))
 
 
@@ -66,7 +66,7 @@ def _read_state(layout: Layout) -> dict[str, torch.Tensor]:
     return state
 
 
-def load_processor(directory: Path, **options: object) -> Any:
+def load_processor(directory: Path, **options: Any) -> Any:
     """Return the image processor, even if its class has a former name such as `ViTFeatureExtractor`.
 
     Errors are as for `load_model`.

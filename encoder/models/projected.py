@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import torch
-import transformers
 from numpy.typing import NDArray
 
 from ...protocol.errors import InvalidValue
@@ -32,9 +31,7 @@ class Projector(torch.nn.Module):
         family = str(read_config(directory).get("model_type"))
         has_texts = family in JOINT_FAMILIES
         try:
-            self.model, missing = load_model(
-                directory, None if has_texts else transformers.CLIPVisionModelWithProjection
-            )
+            self.model, missing = load_model(directory, "" if has_texts else "CLIPVisionModelWithProjection")
         except InvalidValue:
             raise
         except Exception as error:  # transformers raises arbitrary exceptions for corrupt files.
@@ -51,12 +48,12 @@ class Projector(torch.nn.Module):
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:
         """Return the embedding (1, 1, dim) of preprocessed pixels (1, 3, side, side)."""
-        embedding: torch.Tensor
         if self.tokenizer is None:
             embedding = self.model(pixel_values=pixels).image_embeds
         else:
             embedding = self.model.get_image_features(pixel_values=pixels).pooler_output
-        return embedding[:, None]
+        tokens: torch.Tensor = embedding[:, None]
+        return tokens
 
     def embed_text(self, token_ids: list[int]) -> NDArray[np.float32]:
         """Return the embedding (1, dim) of a tokenized text."""
