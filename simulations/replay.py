@@ -107,6 +107,19 @@ def _choose_entry_sizes(scenario: Scenario, log: Requests, warnings: list[str]) 
     return round_to_classes(sizes.clip(models.ENTRY_BYTES_MIN, models.ENTRY_BYTES_MAX))
 
 
+def is_time_unknown(scenario: Scenario) -> bool:
+    """Return whether the devices get the default model's inference time only because nothing gives their own."""
+    if "encode_ms" in scenario.device_numbers:
+        return False
+    if models.is_size(scenario.model):
+        return True
+    if scenario.model != models.DEFAULT_MODEL or "model" in scenario.explicit:
+        return False
+    if scenario.is_log:
+        return _load_log(scenario).encoder != scenario.model
+    return not scenario.is_built_in
+
+
 def load_requests(scenario: Scenario) -> Requests:
     """Generate the scenario's requests, or read them from its log with a warning for each deviation from the file."""
     if scenario.is_log:
@@ -114,6 +127,8 @@ def load_requests(scenario: Scenario) -> Requests:
     else:
         workload = create_workload(scenario.workload, scenario.parameters)
         requests = generate_sites(workload, scenario.sites, scenario.devices, scenario.hours, scenario.seed)
+    if is_time_unknown(scenario):
+        requests = replace(requests, warnings=[*requests.warnings, models.UNKNOWN_TIME])
     if "encode_ms" in scenario.helper_numbers and "encode_ms" not in scenario.device_numbers:
         warning = "the helper's inference time is measured, but that of the devices is not; pass --encode-ms"
         requests = replace(requests, warnings=[*requests.warnings, warning])
@@ -147,8 +162,6 @@ def _read_requests(scenario: Scenario) -> Requests:
             "pass the number of devices that would serve them, as in --devices 4"
         )
     entry_sizes = _choose_entry_sizes(scenario, log, warnings)
-    if models.is_size(scenario.model) and "encode_ms" not in scenario.device_numbers:
-        warnings.append(f"the inference time is unknown, so that of {scenario.timed_model} applies; pass --encode-ms")
     return replace(
         log,
         entry_sizes=entry_sizes,

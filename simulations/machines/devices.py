@@ -39,6 +39,9 @@ class Source(NamedTuple):
     note: str
 
 
+OWN_MODEL_ESTIMATE = Source("estimated", "estimated for the recipe fast on the CPU")
+
+
 @dataclass(frozen=True, slots=True)
 class DeviceProfile:
     """The performance figures of one type of device."""
@@ -286,11 +289,19 @@ def apply_measurements(device: DeviceProfile, model: str, measurements: Mapping[
     )
 
 
+def estimate_inference(device: DeviceProfile, preset: str, relative_work: float) -> DeviceProfile:
+    """Return `device` running, in place of `preset`, an `int8:` model with `relative_work` times its arithmetic."""
+    estimate_s = float(f"{relative_work * device.encode_s[preset]:.3g}")
+    return _replace_inference(device, preset, estimate_s, OWN_MODEL_ESTIMATE)
+
+
 def scale_inference(device: DeviceProfile, model: str, measured: DeviceProfile) -> DeviceProfile:
     """Return `device` running the model that was timed on `measured`, at the two profiles' ratio of speeds."""
     measured_s = measured.encode_s[model]
-    ratio = device.encode_s[model] / DEVICES[measured.name].encode_s[model]
+    ratio = DEVICES[device.name].encode_s[model] / DEVICES[measured.name].encode_s[model]
     source = Source("scaled", f"scaled from the {1000 * measured_s:g} ms measured on {measured.name}")
-    return replace(
-        device, encode_s={**device.encode_s, model: ratio * measured_s}, sources={**device.sources, model: source}
-    )
+    return _replace_inference(device, model, ratio * measured_s, source)
+
+
+def _replace_inference(device: DeviceProfile, model: str, encode_s: float, source: Source) -> DeviceProfile:
+    return replace(device, encode_s={**device.encode_s, model: encode_s}, sources={**device.sources, model: source})

@@ -39,7 +39,7 @@ class _Panel:
     """The setting on the x axis, if there is one; lines join runs that differ only in it."""
 
 
-def plot_sweep(rows: Sequence[Row], path: Path) -> None:
+def plot_sweep(rows: Sequence[Row], path: Path, caveats: Sequence[str] = ()) -> None:
     """Save a plot of hit rates averaged over seeds, with the Pareto front circled.
 
     Raises `InvalidValue` if matplotlib is missing.
@@ -65,7 +65,8 @@ def plot_sweep(rows: Sequence[Row], path: Path) -> None:
         runs = f", means of {seeds} seeds" if (seeds := max(row["runs"] for row in averages)) > 1 else ""
         assumed = textwrap.fill(describe_assumptions(averages), 110)
         figure.suptitle(f"{escape_controls(rows[0]['name'])}: {len(rows)} runs{runs}\n{assumed}", fontsize=13)
-        figure.supxlabel(textwrap.fill(conclude_sweep(averages), 100), fontsize=13, fontweight="bold")
+        footer = [textwrap.fill(line, 100) for line in (*caveats, conclude_sweep(averages))]
+        figure.supxlabel("\n".join(footer), fontsize=13, fontweight="bold")
         figure.savefig(path, dpi=120)
         pyplot.close(figure)
 
