@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ...common.escaping import echo
+from ..models.torch_encoder import TorchEncoder
 from . import candidates
 from .trials import TrialRunner
 from .workload import LogFunction, Workload
@@ -23,10 +24,13 @@ def bench(
     with_memory: bool,
     token_cosine_min: float | None = None,
     minutes: float | None = None,
+    encoder: TorchEncoder | None = None,
 ) -> tuple[TrialRunner, dict[str, Any]]:
     """Measure all applicable configurations, most promising first. Return the trials and the benchmark conditions."""
     log: LogFunction = lambda line: echo(line, file=sys.stderr, flush=True)  # noqa: E731
-    workload = Workload.prepare(spec, images, count=count, threads=threads, batch=batch, log=log, minutes=minutes)
+    workload = Workload.prepare(
+        spec, images, count=count, threads=threads, batch=batch, log=log, minutes=minutes, encoder=encoder
+    )
     trials = TrialRunner(
         workload, cosine_min, token_cosine_min=token_cosine_min, with_memory=with_memory, minutes=minutes
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import asyncio
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -21,7 +22,9 @@ from . import outputs
 from .parser import build_parser
 
 if TYPE_CHECKING:
+    from ..models.torch_encoder import TorchEncoder
     from .measure import Measurement
+    from .timing import Times
 
 DONE, FAILED, INTERRUPTED = 0, 1, 130
 
@@ -113,30 +116,59 @@ def _run_fit(options: argparse.Namespace) -> None:
     )
 
 
-def _run_preset_bench(options: argparse.Namespace) -> None:
-    if options.plot or options.batch > 1:
-        raise InvalidValue("--plot and --batch do not apply to presets and int8: models, which have one configuration")
+def _run_bench(options: argparse.Namespace) -> None:
+    has_one_configuration = Spec.parse(options.encoder).kind in (Kind.PRESET, Kind.INT8, Kind.ONNX)
+    may_optimize = options.images is not None and not has_one_configuration
+    must_optimize = options.plot or options.batch > 1
+    if must_optimize and not may_optimize:
+        raise InvalidValue("--plot and --batch do not apply to one configuration: pass an hf: model and --images")
     with require_extra("images"):
-        from .preset_bench import bench_preset
+        times = _time_encoder(options, may_optimize=may_optimize)
+    if may_optimize:
+        try:
+            with require_extra("tune"):
+                from .export_command import load_square_encoder
 
-    times = bench_preset(
-        options.encoder, options.images, count=options.count, threads=options.threads, minutes=options.minutes
-    )
+                encoder = load_square_encoder(options.encoder)
+        except InvalidValue as error:
+            if must_optimize:
+                raise
+            echo(wrap_for(sys.stderr, f"No optimizations were tried: {error}"), file=sys.stderr)
+        else:
+            _try_optimizations(options, encoder, times)
+            return
     echo(times.format())
     if options.json:
         options.json.write_bytes(times.to_json())
 
 
-def _run_bench(options: argparse.Namespace) -> None:
-    if Spec.parse(options.encoder).kind in (Kind.PRESET, Kind.INT8):
-        _run_preset_bench(options)
-        return
+def _time_encoder(options: argparse.Namespace, *, may_optimize: bool) -> Times:
+    from .preset_bench import bench_preset
+    from .timing import DEFAULT_DURATION_S
+
+    spec = options.encoder
+    if Spec.parse(spec).kind in (Kind.PRESET, Kind.INT8):
+        return bench_preset(spec, options.images, count=options.count, threads=options.threads, minutes=options.minutes)
+    from .worker_bench import bench_worker  # Unlike a preset, a worker does not run on Windows.
+
+    duration_s = 60 * options.minutes if options.minutes else DEFAULT_DURATION_S
+    if may_optimize:  # Most of the time limit is for the optimizations.
+        duration_s = min(duration_s / 4, DEFAULT_DURATION_S)
+    if sys.stderr.isatty():
+        echo(f"Loading and timing {spec} ...", file=sys.stderr, flush=True)
+    return asyncio.run(
+        bench_worker(spec, options.images, count=options.count, threads=options.threads, duration_s=duration_s)
+    )
+
+
+def _try_optimizations(options: argparse.Namespace, encoder: TorchEncoder, times: Times) -> None:
     from .bench_command import bench
     from .measure import format_table
 
     trials, conditions = bench(
         options.encoder,
-        _require_images(options),
+        options.images,
+        encoder=encoder,
         count=options.count,
         threads=options.threads,
         batch=options.batch,
@@ -146,7 +178,8 @@ def _run_bench(options: argparse.Namespace) -> None:
         minutes=options.minutes,
     )
     echo(format_table(trials.get_results()))
-    _write_reports(options, trials.get_results(), conditions)
+    echo(f"\n{times.format()}")
+    _write_reports(options, trials.get_results(), conditions | {"times": times})
     if trials.was_interrupted:
         raise KeyboardInterrupt
 

@@ -137,7 +137,8 @@ def load_torch_encoder(spec: str) -> TorchEncoder:
     encoder = load_reference(spec)
     if not isinstance(encoder, TorchEncoder):
         raise InvalidValue(
-            f"encoder {spec!a}: expected edgecache/tiny, hf:ID-or-directory or vit:FILE, which torch runs"
+            f"encoder {spec!a} cannot be tuned or exported: expected the tokens of a standard ViT, DeiT, CLIP, SigLIP "
+            "or DINOv2 as hf:ID-or-directory, or else edgecache/tiny or vit:FILE, which torch runs"
         )
     return encoder
 

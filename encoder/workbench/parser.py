@@ -80,14 +80,19 @@ def _add_fit(commands: Commands) -> None:
 
 
 def _add_bench(commands: Commands) -> None:
-    summary = "measure the speed and fidelity of an int8: model, or of every optimization"
+    summary = "time any encoder; with --images, also check int8: or try optimizing hf:"
     bench = _add_command(commands, "bench", "tune", summary, "--encoder int8:my-model --images photos/")
     _add_model_options(bench)
     _add_fidelity_options(bench)
     add = bench.add_argument_group("measurement").add_argument
     add("--batch", type=_int_at_least(1), default=1, metavar="N", help="batch size (default: 1)")
     add("--no-memory", action="store_true", help="skip measuring worker memory and startup time")
-    add("--minutes", type=_parse_positive_float, metavar="M", help="time limit (default: none, but 2 for int8: models)")
+    add(
+        "--minutes",
+        type=_parse_positive_float,
+        metavar="M",
+        help="time limit (default: 20 s for timing, 2 minutes for an int8: model's accuracy, none for optimizations)",
+    )
     _add_output_options(bench)
 
 

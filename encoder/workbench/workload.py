@@ -66,13 +66,14 @@ class Workload:
         log: LogFunction,
         fitted_count: int = 0,
         minutes: float | None = None,
+        encoder: TorchEncoder | None = None,
     ) -> Workload:
-        """Load the encoder and `count` images, using `fitted_count` (default: a third) of them for fitting.
+        """Load `count` images, of which `fitted_count` (default: a third) are for fitting, and `encoder` if missing.
 
         Fewer images are loaded if encoding them would take more than `BASELINE_TIME_FRACTION` of `minutes`. Raises
         `InvalidValue` if the encoder is unsuitable or there are too few images.
         """
-        encoder = load_square_encoder(spec)
+        encoder = encoder or load_square_encoder(spec)
         if minutes is not None:
             count = min(
                 count,

@@ -86,7 +86,9 @@ def test_a_bench_prints_every_column_of_every_row(
 ) -> None:
     monkeypatch.setattr(sys, "executable", forks.TORCH.python)  # The memory column then describes a launcher.
     assert cli.main(["bench", *inputs]) == 0
-    table = capsys.readouterr().out.splitlines()
+    rows, times = capsys.readouterr().out.split("\n\n")
+    assert "pass --encode-ms" in times
+    table = rows.splitlines()
     assert len(table) == 2 + 4
     assert all(cell.strip() for line in table for cell in line.strip("|").split("|"))
     assert "not measured" not in table[2]
@@ -107,6 +109,7 @@ def test_ctrl_c_keeps_the_rows_that_were_measured(
     assert cli.main(["tune", *inputs, "--out", str(out), "--json", str(rows)]) == cli.INTERRUPTED
     assert profile.read(out).options.is_full_model
     assert len(json.loads(rows.read_text())["results"]) == 2
+    monkeypatch.setattr(sys, "executable", forks.TORCH.python)
     assert cli.main(["bench", "--no-memory", *inputs]) == cli.INTERRUPTED
     assert "onnx float32" in capsys.readouterr().out
 
