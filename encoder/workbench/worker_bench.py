@@ -6,6 +6,7 @@ as a node does.
 
 from __future__ import annotations
 
+import logging
 import time
 from itertools import islice
 from pathlib import Path
@@ -31,6 +32,9 @@ async def bench_worker(spec: str, images: Path | None, *, count: int, threads: i
     if not files:
         raise InvalidValue(f"no readable images in {images}")
     worker = EncoderWorker(spec, threads=threads, should_restart=False)
+    worker_log = logging.getLogger(EncoderWorker.__module__)
+    silencer = logging.NullHandler()  # The worker also logs the failure that it raises, which would print it twice.
+    worker_log.addHandler(silencer)
     try:
         description = await worker.load()
         samples = await _warm_up(worker, files, images)
@@ -47,6 +51,7 @@ async def bench_worker(spec: str, images: Path | None, *, count: int, threads: i
         status = worker.status
     finally:
         await worker.close()
+        worker_log.removeHandler(silencer)
     device = timing.describe_cpu()
     if status["device"] not in ("", CPU):
         device = f"{status['device']} and {device}"
