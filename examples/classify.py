@@ -1,0 +1,117 @@
+"""Print a classifier's label for each image or hash, from cached features and without torch.
+
+    edgecache-node --encoder int8:./shelf
+    python examples/classify.py ./shelf docs/photos/rocket.jpg ec7f5595c6ce
+
+The directory is the one that `save_pretrained` wrote. The node is the one in EDGECACHE_URL, or else the one on this
+device. See docs/encoders.md.
+"""
+
+import argparse
+import json
+import re
+import sys
+from pathlib import Path
+
+import edgecache
+import numpy as np
+from edgecache.encoder.naming import derive_name
+from edgecache.encoder.native.checkpoint import find_own_files
+from edgecache.encoder.native.tensor_file import index_tensors
+from edgecache.encoder.spec import Kind, Spec
+
+TOWERS = ("vit.", "deit.", "vision_model.", "dinov2.", "dinov2_with_registers.")
+
+
+def choose_pooling(config):
+    """Return each linear layer of the head by name, with a function that pools the tokens (tokens, dim) for it."""
+    match config.get("architectures"):
+        case ["ViTForImageClassification" | "DeiTForImageClassification"]:
+            return {"classifier": lambda tokens: tokens[0]}
+        case ["DeiTForImageClassificationWithTeacher"]:
+            return {"cls_classifier": lambda tokens: tokens[0], "distillation_classifier": lambda tokens: tokens[1]}
+        case ["CLIPForImageClassification"]:
+            return {"classifier": lambda tokens: tokens[1:].mean(axis=0)}
+        case ["SiglipForImageClassification"]:
+            return {"classifier": lambda tokens: tokens.mean(axis=0)}
+        case ["Dinov2ForImageClassification"]:
+            first_patch = 1
+        case ["Dinov2WithRegistersForImageClassification"]:
+            first_patch = 1 + config.get("num_register_tokens", 4)
+        case other:
+            raise ValueError(f"unknown head {other}: expected a standard classifier, or add yours to choose_pooling")
+    return {"classifier": lambda tokens: np.concatenate([tokens[0], tokens[first_patch:].mean(axis=0)])}
+
+
+class Head:
+    def __init__(self, directory):
+        self.config = json.loads((directory / "config.json").read_bytes())
+        self.pooling = choose_pooling(self.config)
+        self.weights = {}
+        for file in find_own_files(directory):
+            for name, tensor in index_tensors(file).items():  # Unlike safetensors.numpy, this reads bfloat16.
+                if not name.startswith(TOWERS):
+                    self.weights[name] = tensor.read()
+        expected = sorted(f"{layer}.{part}" for layer in self.pooling for part in ("bias", "weight"))
+        if sorted(self.weights) != expected:
+            raise ValueError(f"unknown head with the tensors {sorted(self.weights)[:6]}: expected {expected}")
+
+    def compute_logits(self, tokens):
+        if len(tokens) == 1:
+            raise ValueError("the entry is pooled, but the head needs tokens: use an encoder without ?output=")
+        if tokens.shape[1] != self.config.get("vision_config", self.config).get("hidden_size", 768):
+            raise ValueError(f"tokens of width {tokens.shape[1]} are from another model: check --encoder")
+        logits = []
+        for layer, pool in self.pooling.items():
+            logits.append(self.weights[f"{layer}.weight"] @ pool(tokens) + self.weights[f"{layer}.bias"])
+        return np.mean(logits, axis=0)
+
+    def classify(self, tokens):
+        logits = self.compute_logits(tokens)
+        if self.config.get("problem_type") == "multi_label_classification":
+            chosen = np.flatnonzero(logits > 0)
+        elif self.config.get("problem_type") == "regression" or len(logits) == 1:
+            raise ValueError("the head predicts numbers instead of labels: print compute_logits")
+        else:
+            chosen = [logits.argmax()]
+        labels = self.config.get("id2label", {})
+        return "; ".join(labels.get(str(index), f"LABEL_{index}") for index in chosen)
+
+
+def fetch_tokens(cache, image, encoder):
+    if re.fullmatch("[0-9a-fA-F]{8,64}", image) and not Path(image).exists():
+        features = cache.get(image, encoder=encoder)
+    else:
+        features = cache.encode(image, encoder=encoder)
+    if features is None:
+        raise ValueError(f"not cached for {encoder}: pass the image's file, or another --encoder")
+    if features.key.encoder.name in ("siglip-base", "siglip2-base"):  # These presets put an embedding first.
+        return features.array[1:]
+    return features.array
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("directory", type=Path, metavar="DIRECTORY")
+    parser.add_argument("images", nargs="+", metavar="IMAGE_OR_HASH")
+    parser.add_argument("--encoder", help="as `edgecache status` prints it (default: the name of int8:DIRECTORY)")
+    arguments = parser.parse_args()
+    try:
+        head = Head(arguments.directory)
+    except (edgecache.EdgeCacheError, OSError, ValueError) as error:
+        sys.exit(f"{arguments.directory}: {error}")
+    # The cluster's default encoder may be another model, whose features would silently give wrong labels.
+    encoder = arguments.encoder or derive_name(Spec(Kind.INT8, str(arguments.directory)))
+    status = 0
+    with edgecache.SyncClient() as cache:
+        for image in arguments.images:
+            try:
+                print(f"{image}  {head.classify(fetch_tokens(cache, image, encoder))}")
+            except (edgecache.EdgeCacheError, OSError, ValueError) as error:
+                print(f"{image}: {error}", file=sys.stderr)
+                status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

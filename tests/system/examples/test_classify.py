@@ -1,0 +1,102 @@
+"""examples/classify.py, against transformers and a real node."""
+
+import os
+import runpy
+import subprocess
+from hashlib import sha256
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from edgecache import SyncClient
+from edgecache.encoder.load import load
+from PIL import Image
+
+from tests import forks
+from tests.encoder.models.helpers import SQUARE, TEXT, VISION, transformers, update_config
+
+SCRIPT = Path(__file__).parents[3] / "examples" / "classify.py"
+Head = runpy.run_path(str(SCRIPT))["Head"]
+FAMILIES = ("ViT", "DeiT", "CLIP", "Siglip", "Dinov2", "Dinov2WithRegisters")
+CLASSIFIERS = [*(f"{family}ForImageClassification" for family in FAMILIES), "DeiTForImageClassificationWithTeacher"]
+LABELS = dict(enumerate("abcde"))
+IMAGE = Image.fromarray(np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8))
+TOKENS = np.ones((17, 32), np.float32)
+
+
+@pytest.fixture(autouse=True)
+def _own_packed_weights(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+def save(directory, architecture=CLASSIFIERS[0]):
+    """Save a classifier in shards of bfloat16, and return its logits for `IMAGE`."""
+    torch.manual_seed(0)
+    kind = getattr(transformers, architecture)
+    settings = VISION
+    if architecture.startswith(("CLIP", "Siglip")):
+        settings = {"vision_config": VISION, "text_config": TEXT}
+    model = kind(kind.config_class(**settings, id2label=LABELS)).eval().requires_grad_(False)
+    for weight in model.parameters():
+        weight.add_(0.1 * torch.randn_like(weight))
+    model.bfloat16().save_pretrained(directory, max_shard_size="20KB")
+    processor = transformers.ViTImageProcessor(size=SQUARE)
+    processor.save_pretrained(directory)
+    return model.float()(**processor(IMAGE, return_tensors="pt")).logits[0].numpy()
+
+
+@pytest.mark.parametrize("architecture", CLASSIFIERS)
+def test_logits_match_transformers(architecture, tmp_path):
+    expected = save(tmp_path, architecture)
+    tokens = load(f"int8:{tmp_path}").encode_image(IMAGE)
+    head = Head(tmp_path)
+    np.testing.assert_allclose(head.compute_logits(tokens), expected, atol=0.015)
+    assert head.classify(tokens) == LABELS[expected.argmax()]
+
+
+def test_multi_label_head_gives_every_likely_label(tmp_path):
+    expected = save(tmp_path)
+    update_config(tmp_path, "config.json", problem_type="multi_label_classification")
+    labels = Head(tmp_path).classify(load(f"int8:{tmp_path}").encode_image(IMAGE)).split("; ")
+    assert len(labels) > 1
+    assert labels == [label for index, label in LABELS.items() if expected[index] > 0]
+
+
+@pytest.mark.parametrize(
+    ("config", "tokens", "message"),
+    [
+        ({}, TOKENS[:1], "pooled"),
+        ({}, TOKENS[:, :8], "another model"),
+        ({"architectures": ["ShelfModel"]}, TOKENS, "unknown head .*ShelfModel"),
+        ({"architectures": CLASSIFIERS[-1:]}, TOKENS, "unknown head with the tensors"),
+        ({"problem_type": "regression"}, TOKENS, "numbers instead of labels"),
+    ],
+)
+def test_doubtful_answer_is_refused(config, tokens, message, tmp_path):
+    save(tmp_path)
+    update_config(tmp_path, "config.json", **config)
+    with pytest.raises(ValueError, match=message):
+        Head(tmp_path).classify(tokens)
+
+
+def test_example_names_its_encoder_for_files_and_hashes(nodes, tmp_path):
+    label = LABELS[save(tmp_path / "shelf").argmax()]
+    IMAGE.save(tmp_path / "photo.png")
+    digest = sha256((tmp_path / "photo.png").read_bytes()).hexdigest()
+    spec = f"int8:{tmp_path}/shelf"
+    encoders = "--encoder", spec, "--encoder", f"{spec}?output=pooled"  # The last one is the default.
+    node = nodes.start("--no-mdns", "--peer-listen", "127.0.0.1:0", *encoders)
+
+    def classify(*arguments):
+        command = [forks.EDGECACHE.python, SCRIPT, "shelf", *arguments]
+        environment = os.environ | {"EDGECACHE_URL": node.url}
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        return done.returncode, done.stdout.split()
+
+    assert classify("photo.png", digest[:12]) == (0, ["photo.png", label, digest[:12], label])
+    with SyncClient(node.url) as cache:
+        fingerprint = cache.get(digest, encoder="int8:shelf").key.encoder.fingerprint.hex()[:8]
+    pinned = f"int8:shelf@local~{fingerprint}"
+    assert classify("0" * 64, "missing.png", digest, "--encoder", pinned) == (1, [digest, label])
+    assert classify("photo.png", digest, "--encoder", "int8:shelf@local~00000000") == (1, [])
