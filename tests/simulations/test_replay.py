@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
+from edgecache.simulations.machines.models import UNKNOWN_TIME
 from edgecache.simulations.replay import fit_to_log, load_requests
 from edgecache.simulations.results import conclusion, report, sweep
 from edgecache.simulations.scenario import Scenario, load_scenario
@@ -29,7 +30,7 @@ def test_log_determines_duration_devices_and_names(tmp_path: Path) -> None:
     scenario = fitted(write_log(tmp_path, 23, 36_000))
     requests = load_requests(scenario)
     assert (scenario.name, scenario.devices, round(scenario.hours)) == ("log.csv", 23, 220)
-    assert (len(requests), requests.device_name(22), requests.warnings) == (23, "cam-22", [NO_SIZES])
+    assert (len(requests), requests.device_name(22), requests.warnings) == (23, "cam-22", [NO_SIZES, UNKNOWN_TIME])
 
 
 def test_duration_never_exceeds_the_log(tmp_path: Path) -> None:
@@ -129,4 +130,4 @@ def test_published_log_needs_no_extension_or_sizes(tmp_path: Path, monkeypatch: 
 def test_hundreds_of_addresses_suggest_fewer_devices(tmp_path: Path) -> None:
     log = write_log(tmp_path, 200, 1)
     assert "--devices 4" in load_requests(fitted(log)).warnings[0]
-    assert load_requests(fitted(log, devices=200)).warnings == [NO_SIZES]
+    assert load_requests(fitted(log, devices=200)).warnings == [NO_SIZES, UNKNOWN_TIME]
