@@ -10,7 +10,7 @@ from ....protocol.keys import ENCODER_VERSION_CHARS_MAX, FINGERPRINT_DIGITS_MIN,
 # A program may run only now and then, and its owner looks at the node some time after it has failed.
 REMEMBER_S = 3600.0
 REFUSALS_MAX = 4
-FILE_NAME_RULE = "Unrelated models need different file names"
+FILE_NAME_RULE = "Unrelated models need different file names or '?name=NAME'"
 
 
 def spell(identity: EncoderIdentity) -> str:
