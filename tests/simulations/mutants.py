@@ -29,12 +29,14 @@ from edgecache.node.tiers.disk.segments import SegmentFiles
 from edgecache.node.tiers.hit_log import HitLog
 from edgecache.node.tiers.tier import Need, Role
 from edgecache.node.validity.versions.fingerprints import FingerprintTable
+from edgecache.node.validity.versions.resolver import EncoderResolver
 from edgecache.node.validity.versions.version_table import VersionTable
 from edgecache.node.writes import attempts
 from edgecache.node.writes.fills import FillGate
 from edgecache.node.writes.local_writer import LocalWriter
 from edgecache.simulations.consistency.bursts import check_burst
 from edgecache.simulations.consistency.checker import check_history
+from edgecache.simulations.consistency.rollouts import check_rollouts
 from edgecache.simulations.promises.checker import check_promises
 from edgecache.simulations.promises.full_disks import check_full_disks
 from edgecache.simulations.promises.popularity import check_popularity
@@ -47,6 +49,7 @@ CHECKERS = {
     "history": check_history,
     "full disks": check_full_disks,
     "popularity": check_popularity,
+    "rollouts": check_rollouts,
     "soak": soak,
 }
 SEEDS = 12
@@ -104,6 +107,7 @@ BUGS = {
     # Invalidation
     "every-version-is-current": ("burst", VersionTable, "is_current", returning(True)),
     "refusals-are-not-shared": ("history", FingerprintTable, "merge_records", returning(False)),
+    "member-answers-during-a-load": ("rollouts", EncoderResolver, "find_unloaded", returning()),
     # The cloud
     "fills-are-not-uploaded": ("burst", CloudAccess, "add_fill", returning()),
     "clear-spares-the-bucket": ("history", CloudTier, "purge", skip),
