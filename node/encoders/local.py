@@ -258,7 +258,9 @@ class LocalEncoders:
                 self._last_identities[encoder] = load.to_identity()
                 if load.release == VERSION:  # A release can correct a fingerprint.
                     encoder.source.compare(load.snapshot)
-            if encoder.source.may_name_itself:
+            # A relative directory that has gone missing looks like a hub ID, which gives another name.
+            is_missing = load is not None and encoder.source.version is None
+            if encoder.source.may_name_itself or is_missing:
                 names = recall_names(history, encoder.spec, specs)
                 if load is None:
                     names = {name: version for name, version in names.items() if name not in taken}

@@ -307,3 +307,13 @@ async def test_device_with_a_refused_version_does_not_put_under_the_accepted_one
         await cache.put(DIGEST, features_of(b"a"), encoder="colors")
     assert await cache.put(DIGEST, features_of(b"a"), encoder="colors@2")
     assert (await cache.get(DIGEST, encoder="colors")).key.encoder == new
+
+
+async def test_missing_directory_keeps_its_name_although_it_looks_like_a_hub_id(cluster):
+    old = weights(1, "int8:final")
+    Path("shelf/final").mkdir()
+    await run_once(cluster, "int8:shelf/final", old)
+    Path("shelf/final").rmdir()
+    resolve = await beside(cluster, old, "int8:shelf/final")
+    with pytest.raises(WeightsUnknown):
+        await resolve(old.name, "local")
