@@ -9,12 +9,13 @@ import sys
 from pathlib import Path
 from typing import Final
 
+_BTRFS: Final = 0x9123683E
 # The types in statfs(2) that store a change time, which no program can set, and update it on every `write` and on the
 # first write to a clean mapped page. These are left out:
 # - tmpfs never flushes its pages, and ZFS updates the times only when it does.
 # - FAT and exFAT store no change time.
 # - NFS, SMB, FUSE and overlayfs pass on the times of another file system, which could be any of these.
-_RELIABLE_TYPES: Final = {0xEF53: "ext4", 0x58465342: "XFS", 0x9123683E: "Btrfs", 0xF2F52010: "F2FS"}
+_RELIABLE_TYPES: Final = {0xEF53: "ext4", 0x58465342: "XFS", _BTRFS: "Btrfs", 0xF2F52010: "F2FS"}
 _VOLATILE_TYPES: Final = {0x794C7630: "overlayfs", 0x01021994: "tmpfs"}
 _STATFS_WORDS: Final = 64  # `struct statfs` is smaller on every architecture, and begins with the type.
 _WAIT_WRITE_AND_WAIT: Final = 7  # sync_file_range(2)
@@ -23,6 +24,10 @@ _WAIT_WRITE_AND_WAIT: Final = 7  # sync_file_range(2)
 def has_reliable_change_time(descriptor: int) -> bool:
     """Return whether the file is on a file system that is known to update `st_ctime` with the contents."""
     return _read_type(descriptor) in _RELIABLE_TYPES
+
+
+def is_btrfs(descriptor: int) -> bool:
+    return _read_type(descriptor) == _BTRFS
 
 
 def may_be_volatile(directory: Path) -> bool:
