@@ -159,7 +159,11 @@ def _suggest_spec(text: str) -> str:
     kind = {".onnx": Kind.ONNX, ".safetensors": Kind.VIT}.get(Path(name).suffix)
     if kind is None and "/" in name:
         kind = Kind.HUGGINGFACE
-    return f"; did you mean {kind}:{name}?" if kind and ":" not in name and name.isprintable() else ""
+    if kind is None or ":" in name or not name.isprintable():
+        return ""
+    if kind is Kind.HUGGINGFACE:
+        return f"; did you mean int8:{name}, or hf:{name} for float32?"
+    return f"; did you mean {kind}:{name}?"
 
 
 def describe_tiny(weights: bytes) -> Description:

@@ -85,8 +85,11 @@ def test_invalid_spec_error_lists_valid_forms(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "suggestion"),
     [
-        ("facebook/dinov2-small", "hf:facebook/dinov2-small"),
-        ("https://huggingface.co/facebook/dinov2-small", "hf:facebook/dinov2-small"),
+        ("facebook/dinov2-small", "int8:facebook/dinov2-small, or hf:facebook/dinov2-small for float32"),
+        (
+            "https://huggingface.co/facebook/dinov2-small",
+            "int8:facebook/dinov2-small, or hf:facebook/dinov2-small for float32",
+        ),
         ("models/m.onnx", "onnx:models/m.onnx"),
         ("student.safetensors", "vit:student.safetensors"),
         ("edgecache/tyni", "edgecache/tiny"),
