@@ -31,7 +31,7 @@ def check_visible(path: Path) -> None:
         sentences = [f"{target}: {str(error.strerror).lower()}."]
         for root in _HIDDEN_FROM_SERVICE:
             if target.is_relative_to(root):
-                sentences.append(f"The service cannot see {root}, so give it a copy of the model in /srv.")
+                sentences.append(f"If this is the service, which cannot see {root}, copy the model to /srv.")
         if not isinstance(error, PermissionError):
             sentences.insert(1, "Check the path, and that its drive is mounted.")
         elif str(_find_last_visible(target)) not in _HIDDEN_FROM_SERVICE:  # No chmod would open the sandbox.

@@ -95,8 +95,9 @@ class Spec:
                 f"encoder {text!a}: a name has 1 to {NAME_CHARS_MAX} ASCII letters, digits and ._-, and not only dots"
             )
         if not spec.is_local_model:
+            missing = "there is no such directory, and " if spec.kind in (Kind.HUGGINGFACE, Kind.INT8) else ""
             raise InvalidValue(
-                f"encoder {text!a}: ?name= is only for a local model's directory or file, as in "
+                f"encoder {text!a}: {missing}?name= is only for a local model's directory or file, as in "
                 "'int8:./current?name=shelf'. Presets, hub IDs, profiles and modules have their own names."
             )
         return replace(spec, name=name)

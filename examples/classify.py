@@ -4,7 +4,8 @@
     python examples/classify.py ./shelf docs/photos/rocket.jpg ec7f5595c6ce
 
 The directory is the one that `save_pretrained` wrote. The node is the one in EDGECACHE_URL, or else the one on this
-device. See docs/encoders.md.
+device. After a retraining, restart the node first, or the new head gets the old tower's features.
+See docs/encoders.md.
 """
 
 import argparse
@@ -82,7 +83,12 @@ def fetch_tokens(cache, image, encoder):
     if re.fullmatch("[0-9a-fA-F]{8,64}", image) and not Path(image).exists():
         features = cache.get(image, encoder=encoder)
     else:
-        features = cache.encode(image, encoder=encoder)
+        try:
+            features = cache.encode(image, encoder=encoder)
+        except edgecache.Refused as error:
+            if error.code != "unknown_encoder":
+                raise
+            raise ValueError(f"{error}. Pass the model's name as --encoder.") from None
     if features is None:
         raise ValueError(f"not cached for {encoder}: pass the image's file, or another --encoder")
     if features.key.encoder.name in ("siglip-base", "siglip2-base"):  # These presets put an embedding first.
@@ -94,7 +100,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("directory", type=Path, metavar="DIRECTORY")
     parser.add_argument("images", nargs="+", metavar="IMAGE_OR_HASH")
-    parser.add_argument("--encoder", help="as `edgecache status` prints it (default: the name of int8:DIRECTORY)")
+    parser.add_argument("--encoder", help="as `edgecache peers` prints it (default: the name of int8:DIRECTORY)")
     arguments = parser.parse_args()
     try:
         head = Head(arguments.directory)

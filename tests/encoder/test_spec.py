@@ -46,6 +46,7 @@ def test_every_spec_kind_parses(text: str, expected: Spec, monkeypatch: pytest.M
     ("text", "message"),
     [
         *((f"int8:./a?name={name}", "1 to 128 ASCII") for name in ("", "..", "a/b", "a@2", "货架", "a\n", "x" * 129)),
+        ("int8:current?name=shelf", "no such directory"),
         *((f"{model}?name=a", "only for a local") for model in ("dinov2-small", "hf:org/a", "a.toml", "module:a:b")),
         ("int8:./a?output=pooled?name=a", "join the options with &"),
         ("int8:./a?name=a&name=b", "one name="),
