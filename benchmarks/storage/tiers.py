@@ -26,6 +26,7 @@ import numpy as np
 from edgecache.node.eviction.policies import POLICIES
 from edgecache.node.node import Node
 from edgecache.node.tiers.disk.records import HEADER_BYTES
+from edgecache.node.tiers.disk.reserve import PLAIN_POLICY
 from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.node.tiers.tiered_store import always_awaited
 from edgecache.protocol import payload as payloads
@@ -79,12 +80,14 @@ WORKLOADS = (
 )
 
 
-def create_fleet(disks: tuple[int, ...], room: int, seed: int) -> Fleet:
+def create_fleet(disks: tuple[int, ...], room: int, seed: int, policy: str) -> Fleet:
     copies = min(2, len(disks))
     total_bytes = int(DISK_OVERHEAD * room * copies * slot_bytes_for(HEADER_BYTES + ENTRY.nbytes))
     sizes = {device: total_bytes * share // sum(disks) for device, share in enumerate(disks)}
     memory_bytes = total_bytes // len(disks) // DISK_MEMORIES
-    return Fleet(len(disks), seed=seed, disk_bytes=sizes, memory_bytes=memory_bytes, disk_entries_max=10**5)
+    return Fleet(
+        len(disks), seed=seed, disk_bytes=sizes, memory_bytes=memory_bytes, disk_entries_max=10**5, policy=policy
+    )
 
 
 async def request_from_tiers(node: Node, key: FeatureKey) -> bool:
@@ -107,14 +110,14 @@ def count_written_bytes(node: Node) -> int:
     return node.store.disk.tier.written_bytes
 
 
-async def measure_workload(workload: Workload, room: int, seed: int) -> tuple[float, int]:
+async def measure_workload(workload: Workload, room: int, seed: int, policy: str = POLICY) -> tuple[float, int]:
     """Return the hit ratio, and the bytes written to all disks."""
     rng = np.random.default_rng(seed)
     images, first_counted = workload.generate(room, rng)
     devices = rng.integers(0, len(workload.disks), len(images))
     request = request_from_tiers if len(workload.disks) == 1 else request_from_cluster
     requests_per_boot = len(images) // (workload.power_cuts + 1) + 1
-    fleet = create_fleet(workload.disks, room, seed)
+    fleet = create_fleet(workload.disks, room, seed, policy)
     hits = []
     written_bytes = 0
     async with fleet.cluster as cluster:
@@ -140,9 +143,12 @@ def tabulate_workloads(words: list[str], room: int, seeds: int) -> Table:
         if not words or any(word in workload.name for word in words):
             ratios, written_bytes = np.transpose([run(measure_workload(workload, room, seed)) for seed in range(seeds)])
             spread = f"{ratios.min():.3f} to {ratios.max():.3f}"
-            rows.append([workload.name, f"{ratios.mean():.3f}", spread, f"{written_bytes.mean() / 1e6:.1f} MB"])
+            plain = np.mean([run(measure_workload(workload, room, seed, PLAIN_POLICY))[0] for seed in range(seeds)])
+            rows.append(
+                [workload.name, f"{ratios.mean():.3f}", spread, f"{plain:.3f}", f"{written_bytes.mean() / 1e6:.1f} MB"]
+            )
             print(*rows[-1], file=sys.stderr)
-    return Table("Hit ratios without one-off images", ("Workload", "Mean", "Range", "Written"), rows)
+    return Table("Hit ratios without one-off images", ("Workload", "Mean", "Range", "LRU", "Written"), rows)
 
 
 async def measure_node(images: list[int]) -> tuple[int, int, int]:
