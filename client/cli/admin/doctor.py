@@ -45,6 +45,7 @@ from ...transports.http_sender import describe_connection_error
 from ...transports.socket import detect_transport
 from ...transports.urls import normalize_url
 from ..support.formatting import Check
+from .power_saving import check_power_saving
 
 HTTP_TIMEOUT_S = 3.0
 CLUSTER_BYTES_MAX = 4 * 1024 * 1024
@@ -95,9 +96,10 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
         return [check_node(url, cluster), private, *check_loopback(hidden)]
     is_local_only = cluster.startswith(NEEDS_TOKEN) if isinstance(cluster, str) else _is_local_only(cluster.node)
     interfaces = addresses_to_announce("127.0.0.1" if is_local_only else "0.0.0.0", list_interface_addresses())
-    echoes, announcements = await asyncio.gather(
+    echoes, announcements, power_saving = await asyncio.gather(
         asyncio.gather(*(probe_multicast(interface) for interface in interfaces)),
         browse_nodes(LISTEN_S, available=interfaces),
+        check_power_saving(list_interface_addresses()),
     )
     transport = "" if isinstance(cluster, str) else await detect_transport(url, msgspec.to_builtins(cluster))
     readiness = await _get_json(url, "/readyz", Readiness, tokens, keys)
@@ -122,6 +124,7 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
         *mdns,
         *check_remote_nodes(cluster, reachable),
         *(check_connection(announcement, seconds) for announcement, seconds in zip(others, dials, strict=True)),
+        *power_saving,
         *check_compatibility(cluster, announcements),
         *check_members(cluster),
         *check_models(members),

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import web
@@ -318,6 +319,15 @@ async def test_checks_cover_node_and_network(monkeypatch: pytest.MonkeyPatch) ->
     assert [check.ok for check in checks if check.name in ("node answers", "multicast on lo")] == [True, True]
     assert "announced by mDNS" in [check.name for check in checks]
     assert "it is full" in [check.detail for check in checks]
+
+
+async def test_checks_include_power_saving(monkeypatch: pytest.MonkeyPatch) -> None:
+    advice = doctor.Check("Wi-Fi power saving of wlan0", None, "on")
+    monkeypatch.setattr(doctor, "LISTEN_S", 0.01)
+    monkeypatch.setattr(doctor, "list_interface_addresses", lambda: [LO])
+    monkeypatch.setattr(doctor, "check_power_saving", AsyncMock(return_value=[advice]))
+    async with stub_node(CLUSTER_BODY) as url:
+        assert advice in await run_checks(url)
 
 
 async def test_taken_mdns_port_is_not_blamed_on_the_firewall(monkeypatch: pytest.MonkeyPatch) -> None:
