@@ -39,8 +39,9 @@ class FlightKey(NamedTuple):
     min_fidelity: float
     allow_conversion: bool
     is_patient: bool
-    """This and `model_s` decide how long the lookup waits for peers."""
+    """This and the next two fields decide how long the lookup waits for peers."""
     model_s: float | None
+    precedes_upload: bool
     is_bulk: bool
     """An interactive request must not wait in a bulk job."""
     is_lessee: bool
@@ -59,6 +60,7 @@ class FlightKey(NamedTuple):
             allow_conversion=request.allow_conversion,
             is_patient=options.deadline.is_patient,
             model_s=options.deadline.model_s,
+            precedes_upload=options.deadline.first_byte_by is not None,
             is_bulk=request.is_bulk,
             is_lessee=request.requester is Requester.LESSEE,
         )

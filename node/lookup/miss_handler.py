@@ -88,6 +88,11 @@ class MissHandler:
         """Return whether this node runs `encoder`, and therefore races it against the peers and the cloud."""
         return self._find_queue(encoder) is not None
 
+    def fetch_wait_s(self, encoder: bytes) -> float | None:
+        """Return how long peers may delay an image for `encoder`, or None if this node does not run it."""
+        queue = self._find_queue(encoder)
+        return None if queue is None else queue.costs.fetch_wait_s(queue.depth)
+
     def suggest_window(self, encoder: bytes) -> int:
         """Return the recommended concurrency of a bulk job for `encoder`."""
         return self._delegator.suggest_window(encoder, self._find_queue(encoder))

@@ -30,10 +30,14 @@ def peer_wait_s(model_s: float | None) -> float:
     return math.inf if model_s is None else max(PEER_WAIT_MIN_S, PEER_WAIT_FRACTION * model_s)
 
 
+class LeftToRace(Exception):
+    """A lookup has stopped waiting for peers, because the upload that follows searches them while it is encoded."""
+
+
 class Deadline:
     """The time that one lookup may spend on nodes that do not respond."""
 
-    __slots__ = ("_now", "_retry_until", "_timeout_s", "_wait_s", "is_patient", "model_s")
+    __slots__ = ("_now", "_retry_until", "_timeout_s", "_wait_s", "first_byte_by", "is_patient", "model_s")
 
     def __init__(
         self,
@@ -41,6 +45,7 @@ class Deadline:
         wait_s: float | None = None,
         timeout_s: float | None = None,
         model_s: float | None = None,
+        first_byte_by: float | None = None,
     ) -> None:
         """Retry for `wait_s`. With None, the default applies and persistent errors are not retried.
 
@@ -48,6 +53,8 @@ class Deadline:
         """
         self.model_s = model_s
         """How long the client would need to compute the features itself."""
+        self.first_byte_by = first_byte_by
+        """Before an upload, when to give up on a key that no peer lists or has begun to send (`LeftToRace`)."""
         self._now = now
         self._wait_s = wait_s
         self._timeout_s = NO_WAIT_S if timeout_s is None else timeout_s

@@ -20,11 +20,11 @@ FLEETS = {
 
 
 @asynccontextmanager
-async def start(*have_encoders, **options):
+async def start(*have_encoders, shape=(4, 8), **options):
     """Start devices whose encoders know their speed."""
 
     def create_encoder(index):
-        return DeviceEncoder(FeatureModel(4, 8), ENCODE_S) if have_encoders[index] else None
+        return DeviceEncoder(FeatureModel(*shape), ENCODE_S) if have_encoders[index] else None
 
     async with Cluster(len(have_encoders), encoder=create_encoder, **{"is_secured": True, **options}) as cluster:
         for index, number in itertools.product(range(len(have_encoders)), range(4)):

@@ -136,7 +136,7 @@ def test_fetch_wait_has_a_default_before_first_encode() -> None:
     assert model.fetch_wait_s(0) == PEER_WAIT_DEFAULT_S
 
 
-def test_peers_slower_than_an_encode_are_left_out_and_others_sorted_by_cost() -> None:
+def test_peers_slower_than_an_encode_are_left_out_and_others_ranked_by_cost() -> None:
     model = costs(0.06)
     for now in range(40):
         model.record_response(now, "far", 0.008)
@@ -145,9 +145,30 @@ def test_peers_slower_than_an_encode_are_left_out_and_others_sorted_by_cost() ->
         model.record_response(now, "thin", 0.001)
         model.record_response(now, "thin", 0.3, PAYLOAD)
         model.record_fetch(now, "thin", KEY, 0.3)
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 0) == ["near", "far"]
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 3) == ["near", "far"]
-    assert model.cheaper_than_encoding(40, ["slow", "far", "thin", "near"], KEY, 9) == ["near", "far", "thin", "slow"]
+    nodes = sorted(["slow", "far", "thin", "near"], key=lambda node: model.finish_s(40, node, 0.0))
+    assert model.cheaper_than_encoding(40, nodes, KEY, 0) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, nodes, KEY, 3) == ["near", "far"]
+    assert model.cheaper_than_encoding(40, nodes, KEY, 9) == ["near", "far", "thin", "slow"]
+
+
+def test_slow_canceled_fetch_lowers_only_the_rank_and_only_for_a_while() -> None:
+    model = costs()
+    model.record_response(0, "a", 0.04, PAYLOAD)
+    bytes_per_s = model.bytes_per_s("a")
+
+    def penalty_s(now: float) -> float:
+        return model.finish_s(now, "a", 0.0) - model.fetch_s("a")
+
+    model.record_cancellation(0, "a", 0.03)
+    model.record_cancellation(0, "a", 0.3, payloads=10)
+    assert penalty_s(0) == 0
+    model.record_cancellation(0, "a", model.fetch_s("a") + 1)
+    assert (model.bytes_per_s("a"), model.failure_rate(0, "a")) == (bytes_per_s, 0)
+    assert [penalty_s(0), penalty_s(30)] == pytest.approx([1, 0.5])
+    model.record_response(30, "a", 0.001)
+    assert penalty_s(30) == pytest.approx(0.375)
+    model.reset_peer("a")
+    assert penalty_s(30) == 0
 
 
 def test_slow_fetches_exclude_a_peer_for_one_encoder_until_they_expire() -> None:

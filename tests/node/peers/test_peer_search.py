@@ -1,9 +1,10 @@
-"""How long a lookup waits for peers when its client could compute the features."""
+"""Which peers a lookup asks, and how long it waits for them."""
 
 import asyncio
-from contextlib import suppress
+import math
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from itertools import cycle, islice, product
+from itertools import islice, product
 from unittest.mock import Mock
 
 import numpy as np
@@ -14,7 +15,7 @@ from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.cluster import Cluster
-from edgecache.simulations.machines.links import LINKS
+from edgecache.simulations.machines.links import LINKS, parse_link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 
@@ -83,24 +84,120 @@ async def test_congested_replicas_are_asked_last_and_one_at_a_time(has_other_hol
         assert sum(node.stats.bytes_out > 0 for node in replicas) == (0 if has_other_holder else 1)
 
 
-@pytest.mark.parametrize("is_other_sending", [True, False])
-@in_virtual_time
-async def test_arriving_entry_is_requested_again_only_from_an_idle_replica(is_other_sending):
-    link = replace(LINKS["lan"], up_bytes_per_s=1e6)
-    async with Cluster(3, link=lambda index: link) as cluster:
-        await asyncio.sleep(30)
-        reader, *replicas = cluster.nodes
+@asynccontextmanager
+async def start_site(link, count, tokens=100, *, is_stored=True):
+    """Yield a cluster, a reader, and keys that belong to the two other nodes. On a cable, only those have `link`."""
+    link = parse_link(link)
+    links = [link if link.is_shared else LINKS["lan"], link, link]
+    async with Cluster(3, link=links.__getitem__, memory_bytes=64 << 20) as cluster:
+        reader, *holders = cluster.nodes
         keys = (FeatureKey(bytes([number]) * 32, EncoderIdentity.declared("mine", "1")) for number in range(256))
-        wanted, *others = islice((key for key in keys if reader.id not in reader.ring().holders(key.packed)), 3)
-        features = np.random.default_rng(0).standard_normal((3000, 1000), np.float32)
-        for node, key in product(replicas, [wanted, *others]):
-            node.store.put(payloads.encode(features[:100] if key is wanted else features, key))
-        selector = reader.peer_selector
-        first, second = selector.sort_by_cost(selector.holders(wanted.packed))
-        busy = [first] + [second] * 2 * is_other_sending
-        downloads = asyncio.gather(*(selector.get(node, key.packed, 30) for node, key in zip(busy, cycle(others))))
-        await asyncio.sleep(1)
-        selector.get = Mock(wraps=selector.get)
-        assert await reader.lookup.get(wanted) is not None
-        assert [call.args[0] for call in selector.get.call_args_list] == [first] + [second] * (not is_other_sending)
-        assert all(await downloads)
+        keys = list(islice((key for key in keys if reader.id not in reader.ring().holders(key.packed)), count))
+        entry = payloads.encode(np.random.default_rng(0).standard_normal((tokens, 1000), np.float32), keys[0])
+        for node, key in product(holders, keys if is_stored else ()):
+            node.store.put(entry.with_key(key))
+        await asyncio.sleep(20)
+        reader.peer_selector.get = Mock(wraps=reader.peer_selector.get)
+        reader.peer_selector.has = Mock(wraps=reader.peer_selector.has)
+        yield cluster, reader, keys
+
+
+async def time_reads(reader, keys, clients=1, *, is_hit=True):
+    now = asyncio.get_running_loop().time
+    remaining = iter(keys)
+    times_s = []
+
+    async def read():
+        for key in remaining:
+            started = now()
+            assert (await reader.lookup.get(key) is not None) == is_hit
+            times_s.append(now() - started)
+
+    await asyncio.gather(*(read() for _ in range(clients)))
+    return times_s
+
+
+def rank_holders(cluster):
+    reader, *holders = cluster.nodes
+    by_id = {node.id: node for node in holders}
+    return [by_id[node] for node in reader.peer_selector.sort_by_cost(list(by_id))]
+
+
+@pytest.mark.parametrize("tokens", [100, 600])
+@pytest.mark.parametrize(("mbit", "factor", "pause_s"), [(50, 3, 0), (50, 6, 10), (10, 6, 0), (10, 5, 10)])
+@in_virtual_time
+async def test_lone_reader_gets_one_copy_while_the_shared_channel_is_slow(monkeypatch, tokens, mbit, factor, pause_s):
+    # The simulator otherwise delivers a short write in one piece, which looks like silence.
+    monkeypatch.setattr("edgecache.simulations.machines.links.WHOLE_WRITE_S", -math.inf)
+    async with start_site(f"wifi:mbit={mbit},delay_ms=3,loss=0", 6, tokens) as (cluster, reader, keys):
+        usual_s = min(await time_reads(reader, keys[:4]))
+        await asyncio.sleep(pause_s)
+        reader.peer_selector.get.reset_mock()
+        cluster.network.hosts["n1"].access.up.bytes_per_s /= factor
+        assert min(await time_reads(reader, keys[4:])) > 0.6 * factor * usual_s
+        assert (reader.peer_selector.get.call_count, reader.peer_selector.has.call_count) == (2, 0)
+
+
+@pytest.mark.parametrize("clients", [8, 40])
+@in_virtual_time
+async def test_concurrent_reads_use_both_links_and_repeat_nothing(clients):
+    async with start_site("lan:mbit=20", 40) as (cluster, reader, keys):
+        await time_reads(reader, keys, clients)
+        asked = [call.args[0] for call in reader.peer_selector.get.call_args_list]
+        assert len(asked) == len(keys)
+        for node in cluster.nodes[1:]:
+            assert asked.count(node.id) >= 18
+            assert reader.peer_selector.backlog_s(node.id) == 0
+
+
+@pytest.mark.parametrize("fault", ["weak", "dead"])
+@pytest.mark.parametrize(("clients", "limit_s"), [(1, 0.15), (8, 1.0)])
+@in_virtual_time
+async def test_failing_holder_is_overtaken_and_then_avoided(fault, clients, limit_s):
+    async with start_site("lan:mbit=20", 48) as (cluster, reader, keys):
+        await time_reads(reader, keys[:16], clients)
+        failing, _ = rank_holders(cluster)
+        if fault == "weak":
+            cluster.network.hosts[failing.name].access.up.bytes_per_s /= 40
+        else:
+            cluster.network.suspend(failing.name)
+        assert max(await time_reads(reader, keys[16:], clients)) < limit_s
+        assert len(keys) < reader.peer_selector.get.call_count <= len(keys) + clients
+
+
+@in_virtual_time
+async def test_holder_that_was_congested_takes_over_from_one_that_has_become_weak():
+    async with start_site("lan:mbit=20", 8) as (cluster, reader, keys):
+        weak, recovered = rank_holders(cluster)
+        for _ in range(FETCH_SAMPLES_MIN):
+            reader.peer_selector.costs.record_fetch(asyncio.get_running_loop().time(), recovered.id, keys[0].packed, 5)
+        cluster.network.hosts[weak.name].access.up.bytes_per_s /= 40
+        assert max(await time_reads(reader, keys, 8)) < 1.5
+
+
+@in_virtual_time
+async def test_concurrent_embeddings_are_too_small_to_spill_over_to_a_distant_holder():
+    async with start_site("lan", 24, tokens=1) as (cluster, reader, keys):
+        cluster.network.slow_down("n2", 0.01)
+        await asyncio.sleep(60)
+        await time_reads(reader, keys[:1])
+        assert max(await time_reads(reader, keys[1:], 8)) < 0.005
+
+
+@pytest.mark.parametrize("extra_s", [0, 0.08])
+@in_virtual_time
+async def test_unknown_key_takes_one_round_trip_to_the_slower_replica(extra_s):
+    async with start_site("lan:delay_ms=80", 4, is_stored=False) as (cluster, reader, keys):
+        cluster.network.slow_down(rank_holders(cluster)[1].name, extra_s)
+        assert max(await time_reads(reader, keys, is_hit=False)) < 0.11 + 2 * extra_s
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+@in_virtual_time
+async def test_unlisted_key_is_found_on_either_replica_and_silence_is_no_miss(rank):
+    async with start_site("lan:delay_ms=80", 2, is_stored=False) as (cluster, reader, keys):
+        rank_holders(cluster)[rank].store.put(payloads.encode(np.ones((1, 8), np.float32), keys[0]))
+        assert await time_reads(reader, keys[:1]) == [pytest.approx(0.08 * (1 + rank), rel=0.2)]
+        cluster.network.suspend(rank_holders(cluster)[rank].name)
+        with pytest.raises(InconclusiveMiss):
+            await reader.lookup.get(keys[1], wait_s=0)
