@@ -201,3 +201,11 @@ async def test_unlisted_key_is_found_on_either_replica_and_silence_is_no_miss(ra
         cluster.network.suspend(rank_holders(cluster)[rank].name)
         with pytest.raises(InconclusiveMiss):
             await reader.lookup.get(keys[1], wait_s=0)
+
+
+@in_virtual_time
+async def test_key_that_a_replica_confirms_before_an_upload_is_fetched():
+    async with start_site("lan:delay_ms=80", 1, is_stored=False) as (cluster, reader, (key,)):
+        rank_holders(cluster)[1].store.put(payloads.encode(np.ones((1, 8), np.float32), key))
+        options = reader.lookup.options(FeatureQuery(), 0, first_byte_by=asyncio.get_running_loop().time() + 0.1)
+        assert await reader.lookup.find(key, options) is not None
