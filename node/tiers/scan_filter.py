@@ -33,6 +33,8 @@ FULL_UTILIZATION = 0.9
 
 # The table has this many rows of 17 bytes for each entry that memory could hold, which is 2% for small embeddings.
 ROWS_PER_ENTRY = 3
+# It can take 75 MB, and decides nothing until memory is full, so it is built only at this utilization.
+TABLE_UTILIZATION = 0.5
 ROWS_MIN = 256
 ROWS_MAX = 2**22
 SAMPLED_ROWS_MAX = 65_536  # Adding these up takes about half a millisecond.
@@ -87,6 +89,8 @@ class ScanFilter:
         """
         memory = self._memory
         nbytes = len(payload.buffer)
+        if not self.rows and memory.used_bytes + nbytes < TABLE_UTILIZATION * memory.capacity_bytes:
+            return True
         size = nbytes + memory.entry_bytes
         self._clock += size
         if self.rows < ROWS_MAX and self.rows * size < (ROWS_PER_ENTRY - 1) * memory.capacity_bytes:

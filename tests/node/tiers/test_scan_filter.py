@@ -28,9 +28,9 @@ COLD = [PAYLOAD.with_key(key_of(b"%d" % image)) for image in range(24)]
 
 
 class FullMemory:
-    """A memory for `entries` small entries that is full of others, which have `old_dim` dimensions."""
+    """A memory for `entries` small entries in which others, of `old_dim` dimensions, fill `old_share`."""
 
-    def __init__(self, entries=ENTRIES, old_dim=64):
+    def __init__(self, entries=ENTRIES, old_dim=64, old_share=1.0):
         self.memory = MemoryStore(entries * SIZE, LRU())
         self.filter = ScanFilter(self.memory)
         self.memory.accesses.flush_listeners.append(self.filter.record_memory_hits)
@@ -38,7 +38,7 @@ class FullMemory:
         small = payload(0)
         self.entry_of = cache(lambda number: small.with_key(numbered_key(number, MINE)))
         old = payload(0, old_dim)
-        while not self.memory.evictions:
+        while not self.memory.evictions and (old_share == 1 or self.memory.utilization < old_share):
             self.memory.put(old.with_key(numbered_key(10**7 + len(self.memory), MINE)))
 
     def read(self, numbers):
@@ -65,6 +65,20 @@ class FullMemory:
 )
 def test_data_set_that_fits_is_in_memory_for_its_third_pass(entries, size, old_dim, is_shuffled):
     assert FullMemory(entries, old_dim).read_epochs(range(size), is_shuffled=is_shuffled) > 0.99
+
+
+def test_table_is_built_once_memory_is_half_full():
+    empty = FullMemory(old_share=0)
+    assert empty.read_epochs(range(int(0.45 * ENTRIES))) == 1
+    assert empty.filter.rows == 0
+    empty.read(range(int(0.55 * ENTRIES)))
+    assert empty.filter.rows == 3 * ENTRIES
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+@pytest.mark.parametrize("old_share", [0, 0.2, 0.45])
+def test_data_set_whose_first_reads_precede_the_table_is_in_memory_for_its_third_pass(old_share, is_shuffled):
+    assert FullMemory(old_share=old_share).read_epochs(range(760), is_shuffled=is_shuffled) > 0.99
 
 
 @pytest.mark.slow
