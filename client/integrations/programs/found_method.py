@@ -137,6 +137,13 @@ class FoundMethod(CachedMethod):
         self._lookups.record_call(request.original.elapsed_s, lookup_s)
         return result
 
+    def _call(self, policy: CallPolicy, request: MethodRequest, native: NativeRun | None = None) -> Any:
+        result = super()._call(policy, request, native)
+        has_bypassed = any(request.outer.outcomes)
+        if self._version is not None and not has_bypassed:
+            self._watch.record_cached_call(self._version)
+        return result
+
     def _begin_call(
         self, policy: CallPolicy, args: tuple[Any, ...], kwargs: dict[str, Any], native: NativeRun | None
     ) -> ModuleCall | None:
@@ -152,7 +159,7 @@ class FoundMethod(CachedMethod):
         if call is None:
             return None
         if self._version is None or self._has_changed:
-            self._inspect()
+            self._inspect(call.version)
         if self.cache.is_stopped:
             return None
         self._version = call.version
@@ -168,9 +175,9 @@ class FoundMethod(CachedMethod):
     def _has_changed(self) -> bool:
         return self._state.fingerprinter.changes > (self._seen_changes or 0)
 
-    def _inspect(self) -> None:
+    def _inspect(self, version: str | None = None) -> None:
         """Restore the module's own methods for good if it should no longer be cached."""
-        reason = self._watch.inspect(self.module, has_changed=self._has_changed)
+        reason = self._watch.inspect(self.module, version, has_changed=self._has_changed)
         self._seen_changes = self._state.fingerprinter.changes
         if reason is not None:
             self.cache.stop(f"stopped caching {self.cache.name}, which {reason}")

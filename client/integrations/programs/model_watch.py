@@ -14,6 +14,7 @@ from typing import Final
 import torch
 from torch import nn
 
+from ....common.bounded_dict import BoundedDict
 from ..torch_modules.fingerprint import check_modes
 from ..torch_modules.quantization import is_quantized
 from ..torch_modules.torch_internals import count_writes
@@ -25,6 +26,7 @@ WRITES_MAX: Final = 16
 CHANGES_MAX: Final = 3
 # This is a quarter of a node's model slots. A program that loads more without a hit probably computes its weights.
 CHECKPOINTS_MAX: Final = 64
+RECENT_STATES_MAX: Final = 16
 SAMPLED_WEIGHTS: Final = 8
 SAMPLED_VALUES: Final = 16
 
@@ -48,11 +50,17 @@ class _Snapshot:
 
 
 class ModelWatch:
-    """Follows one module from the time that it is found, without keeping it alive."""
+    """Follows one module from the time that it is found, without keeping it alive.
+
+    A change is pending until a call is cached again, and counts only if that call has a new state. A program that
+    sets an option before each call, or attaches a hook for one call, returns to a state whose entries can still hit.
+    """
 
     def __init__(self, module: nn.Module, optimizers: OptimizerLog) -> None:
         self._optimizers = optimizers
         self._last = _Snapshot(optimizers.steps, 0, _sample_weights(module))
+        self._recent_states: BoundedDict[str, None] = BoundedDict(RECENT_STATES_MAX)  # By version.
+        self._pending_changes = 0
         self._changes = 0
         self._checkpoints = 0
         self._is_newly_loaded = False
@@ -61,7 +69,15 @@ class ModelWatch:
         """Note that the weights have survived the steps so far, which therefore explain no later change."""
         self._last.steps = self._optimizers.steps
 
+    def record_cached_call(self, version: str) -> None:
+        """Note that a call in the state `version` was a hit or an ordinary miss."""
+        if version not in self._recent_states:
+            self._changes += self._pending_changes
+        self._pending_changes = 0
+        self._recent_states.renew(version, None)
+
     def record_hit(self) -> None:
+        self._pending_changes = 0
         self._changes = 0
         self._checkpoints = 0
 
@@ -73,8 +89,11 @@ class ModelWatch:
         if self._last.steps != last.steps and self._last.has_other_values(last):
             self._changes += 1  # Some programs update an average in this way.
 
-    def inspect(self, module: nn.Module, *, has_changed: bool) -> str | None:
-        """Return why to stop caching `module`, or None. `has_changed` says whether it needed a new fingerprint."""
+    def inspect(self, module: nn.Module, version: str | None, *, has_changed: bool) -> str | None:
+        """Return why to stop caching `module`, or None.
+
+        `version` is None if the call bypasses the cache. `has_changed` says whether it needed a new fingerprint.
+        """
         if is_quantized(module):
             return IS_QUANTIZED
         if any(map(self._optimizers.has_updated, module.parameters())):
@@ -85,12 +104,13 @@ class ModelWatch:
         # No optimizer holds averaged weights, and torch does not count writes through `weight.data`.
         if self._last.writes - last.writes > WRITES_MAX or (is_updated and self._last.steps != last.steps):
             return IS_TRAINED
-        if self._is_newly_loaded:
-            self._is_newly_loaded = False
-            self._checkpoints += 1
-        elif has_changed or is_updated:
-            self._changes += 1
-        if self._changes > CHANGES_MAX or self._checkpoints > CHECKPOINTS_MAX:
+        if version not in self._recent_states:
+            if self._is_newly_loaded:
+                self._checkpoints += 1
+            elif has_changed or is_updated:
+                self._pending_changes += 1
+        self._is_newly_loaded = False
+        if self._changes + self._pending_changes > CHANGES_MAX or self._checkpoints > CHECKPOINTS_MAX:
             return KEEPS_CHANGING
         return None
 

@@ -118,7 +118,7 @@ CHANGES = {
     "attribute": lambda model, number: setattr(model, "number", number),
     "weight": lambda model, _: model.block.weight.data.mul_(0.9),
     "buffer": lambda model, _: model.stem[1].running_mean.add_(1),
-    "pruned": lambda model, number: number or prune.l1_unstructured(model.block, "weight", 0.5),
+    "pruned": lambda model, _: prune.l1_unstructured(model.block, "weight", 0.1),
 }
 
 
@@ -130,6 +130,75 @@ def test_model_that_changes_at_every_call_without_a_hit_is_given_up(model, how, 
         CHANGES[how](model, number)
         model(images(number))
     assert not find_cached_methods(model)
+    assert read_total(tmp_path).notes == ["stopped caching Encoder, which the program keeps changing"]
+
+
+def call_with_hook(model, _number):
+    activations = []
+    with model.block.register_forward_hook(lambda *arguments: activations.append(arguments[2])):
+        model(PIXELS)
+    assert len(activations) == 1
+
+
+RETURNS = {
+    "equal option": lambda model, _: setattr(model, "size", tuple(PIXELS.shape)),
+    "two options": lambda model, number: setattr(model, "option", [number // 4 % 2]),
+    "temporary hook": call_with_hook,
+    "saliency map": torch.enable_grad()(call_with_hook),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", RETURNS)
+def test_model_that_returns_to_its_recent_states_keeps_hitting(model, how, tmp_path):
+    plain = copy.deepcopy(model)
+    for number in 2 * [*range(24)]:
+        RETURNS[how](model, number)
+        assert torch.equal(model(images(number)), plain(images(number)))
+    total = read_total(tmp_path)
+    assert (total.hits, total.notes) == (24, [])
+
+
+def test_pruned_model_hits_although_each_call_recomputes_its_weight(model, tmp_path):
+    plain = copy.deepcopy(model)
+    for each in model, plain:
+        prune.l1_unstructured(each.block, "weight", 0.5)
+    for number in 2 * [*range(6)]:
+        assert torch.equal(model(images(number)), plain(images(number)))
+    assert read_total(tmp_path).hits == 6
+
+
+@pytest.mark.parametrize("returns_to_first", [False, True])
+def test_return_to_a_state_forgives_no_earlier_change(model, returns_to_first, tmp_path):
+    for state in range(500):
+        for option in state, 0 if returns_to_first else state:
+            model.option = [option]
+            model(torch.rand_like(PIXELS))
+    assert_stopped(model, tmp_path, "the program keeps changing", misses=2 * (CHANGES_MAX + 1))
+
+
+@pytest.mark.slow
+def test_return_to_a_forgotten_state_is_a_change(model, tmp_path):
+    for model.option in range(model_watch.RECENT_STATES_MAX + 1):
+        model(PIXELS)
+        model(PIXELS)
+    for model.option in range(CHANGES_MAX + 1):
+        assert find_cached_methods(model)
+        model(images(2))
+    assert not find_cached_methods(model)
+
+
+class Integrator(nn.Module):
+    def forward(self, features):
+        self.total = self.total + features
+        return self.total
+
+
+def test_return_to_a_state_that_no_call_survives_is_a_change(tmp_path):
+    model = find(Encoder(Integrator()), tmp_path)
+    for _ in range(CHANGES_MAX + 2):
+        model.after.total = 0
+        model(PIXELS)
     assert read_total(tmp_path).notes == ["stopped caching Encoder, which the program keeps changing"]
 
 
