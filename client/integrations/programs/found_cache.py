@@ -57,6 +57,10 @@ class FoundCache(AutomaticCache):
         self.watches.append(watch)
         return watch
 
+    def take_spare_room(self, size_bytes: int) -> bool:
+        """Refuse, because a found encoder keeps to its quarter of the node in training too."""
+        return False
+
     def load_allowance(self, encoder: str, version: str) -> Allowance:
         key = self.configuration, encoder, version
         if (known := _allowances.get(key)) is not None:
