@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 Counts = Mapping[str, float]
@@ -12,6 +12,10 @@ TIERS = "memory", "disk", "peer", "cloud"  # The nearest is first.
 WRONG = "wrong results"
 FAILED = "failed results"
 UNFINISHED = "unfinished job"
+MEMORY = "peak MB of memory"
+SLOW = "reads over 3 s"
+SLOWEST = "slowest read in seconds"
+VISIBLE_CHANGE = 0.25  # A job must be large enough to show such a change in its main counts.
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,12 +25,25 @@ class Noise:
     amount: float = 0.0
     share: float = 0.0
 
+    def allowance_for(self, count: float) -> float:
+        return self.amount + self.share * abs(count)
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """A difference that is the price of something better."""
+
+    ceiling: float
+    """How much worse than the base's the count may be, in its own unit and including the noise."""
+    reason: str
+
 
 RULES: dict[str, Noise | None] = {
     UNFINISHED: Noise(),
     WRONG: Noise(),
     FAILED: Noise(),
     "encodes": Noise(1, 0.02),
+    "misses": Noise(10, 0.1),
     "hits": Noise(10, 0.05),  # `function` had 31 to 43 hits in memory on 0.8.0.
     "MB sent": Noise(3, 0.1),  # `restart` sent 5.0 to 7.8 MB on 0.8.0.
     "MB written": Noise(2, 0.1),
@@ -34,6 +51,9 @@ RULES: dict[str, Noise | None] = {
     "missing replicas": Noise(2),
     "missing in the bucket": Noise(),
     "health issues": Noise(),
+    MEMORY: Noise(5, 0.1),
+    SLOW: Noise(3, 0.12),
+    SLOWEST: None,
     "CPU seconds": None,  # It depends on what else the machine is doing.
 }
 
@@ -48,25 +68,51 @@ def list_names(base: Counts, new: Counts) -> list[str]:
 
 
 def find_worse(base: Counts, new: Counts) -> set[str]:
-    """Return the counts that are worse in `new`. A job that either side could not finish has shown nothing."""
+    """Return the counts that are worse in `new`, which include any wrong result, even if the base has it too.
+
+    A job that either side could not finish has shown nothing else.
+    """
+    worse = {WRONG} if new.get(WRONG) else set()
     if UNFINISHED in base or UNFINISHED in new:
-        return {UNFINISHED}
-    worse = set()
+        return worse | {UNFINISHED}
     for name in list_names(base, new):
         noise = RULES[kind_of(name)]
-        if noise is None:
-            continue
         before = _cost(base, name)
-        if _cost(new, name) > before + noise.amount + noise.share * abs(before):
+        if noise is not None and _cost(new, name) > before + noise.allowance_for(before):
             worse.add(name)
     return worse
+
+
+def find_unaccepted(base: Counts, new: Counts, reasons: Mapping[str, Accepted]) -> set[str]:
+    """Return the worse counts that have no reason or exceed its ceiling."""
+    worse = find_worse(base, new)
+    for name in reasons.keys() - {WRONG, UNFINISHED}:
+        if _cost(new, name) - _cost(base, name) <= reasons[name].ceiling:
+            worse.discard(name)
+    return worse
+
+
+def find_too_small(base: Counts, new: Counts, main_counts: Iterable[str]) -> set[str]:
+    """Return those of a job's main counts in which noise would hide a `VISIBLE_CHANGE`. A kind covers its details."""
+    if UNFINISHED in base or UNFINISHED in new:
+        return set()
+    too_small = set()
+    for main in main_counts:
+        names = [name for name in list_names(base, new) if kind_of(name) == main]
+        for name in names or [main]:
+            size = max(abs(_cost(base, name)), abs(_cost(new, name)))
+            if VISIBLE_CHANGE * size <= RULES[kind_of(name)].allowance_for(size):
+                too_small.add(name)
+    return too_small
 
 
 def confirm(first: set[str], second: set[str]) -> set[str]:
     """Return which of the worse counts of two comparisons are no accident. Load never excuses a wrong result."""
     if UNFINISHED in first or UNFINISHED in second:  # The other comparison then decides alone.
-        return (first ^ second) - {UNFINISHED} or second
-    return (first & second) | ((first | second) & {WRONG})
+        confirmed = (first ^ second) - {UNFINISHED} or second
+    else:
+        confirmed = first & second
+    return confirmed | ((first | second) & {WRONG})
 
 
 def _cost(counts: Counts, name: str) -> float:

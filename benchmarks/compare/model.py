@@ -25,6 +25,14 @@ def digest_of(image: bytes) -> str:
     return hashlib.sha256(image).hexdigest()
 
 
+def make_digests(count: int, kind: str = "image") -> list[str]:
+    return [digest_of(f"{kind} {number}".encode()) for number in range(count)]
+
+
+def spec_of(cls: type[Model]) -> str:
+    return f"module:{__name__}:{cls.__name__}"
+
+
 def features_of(digest: str, shape: Shape = TOKENS, version: str = "1") -> NDArray[np.float32]:
     """Return values between -0.5 and 0.5. Drawing new ones would cost more CPU time than caching them."""
     size = math.prod(shape)

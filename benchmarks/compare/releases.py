@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import site
 import subprocess
 import sys
@@ -26,6 +27,16 @@ def find_commit(name: str) -> str:
             "In a shallow clone, run git fetch --unshallow."
         )
     return result.stdout.strip()
+
+
+def read_version(python: Path) -> str:
+    """Return the version of the edgecache that is installed for `python`."""
+    command = [python, "-c", "from importlib.metadata import version; print(version('edgecache'))"]
+    return subprocess.check_output(command, cwd=python.parent, text=True).strip()
+
+
+def parse_version(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 def install(commit: str) -> Path:

@@ -9,18 +9,29 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from . import accepted, releases
-from .counts import UNFINISHED, Counts, confirm, find_worse, list_names
-from .jobs import JOBS
+from .counts import (
+    UNFINISHED,
+    WRONG,
+    Accepted,
+    Counts,
+    confirm,
+    find_too_small,
+    find_unaccepted,
+    find_worse,
+    list_names,
+)
+from .jobs import JOBS, Job
+from .namespaces import can_limit_links
 
 JOB_TIMEOUT_S = 900.0
-PARALLEL_JOBS = 2  # A job spends most of its time waiting for its nodes to fall quiet.
+PARALLEL_JOBS = 3  # A job spends most of its time waiting for its nodes to fall quiet.
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +40,7 @@ class Comparison:
 
     runs: list[tuple[Counts, Counts]]
     regressions: set[str]
-    reasons: Mapping[str, str]
+    reasons: Mapping[str, Accepted]
 
     def format_rows(self) -> list[str]:
         rows = []
@@ -38,13 +49,15 @@ class Comparison:
             if number:
                 rows.append("  Repeated:")
             for name in list_names(base, new):
-                verdict = self._describe(name) if name in worse else ""
-                rows.append(f"  {name:<26}{_format(base, name):>14}{_format(new, name):>14}  {verdict}".rstrip())
+                verdict = self._describe(name, base, new) if name in worse else ""
+                rows.append(f"  {name:<32}{_format(base, name):>14}{_format(new, name):>14}  {verdict}".rstrip())
         return rows
 
-    def _describe(self, name: str) -> str:
-        if name in self.reasons:
-            return f"accepted: {self.reasons[name]}"
+    def _describe(self, name: str, base: Counts, new: Counts) -> str:
+        if name not in find_unaccepted(base, new, self.reasons):
+            return f"accepted up to {self.reasons[name].ceiling:g} worse: {self.reasons[name].reason}"
+        if name == WRONG:
+            return "WRONG"
         return "WORSE" if name in self.regressions else "worse in only one of two runs"
 
 
@@ -52,14 +65,33 @@ def _format(counts: Counts, name: str) -> str:
     return f"{round(counts[name], 1):g}" if name in counts else "-"
 
 
-def compare(measure: Callable[[], tuple[Counts, Counts]], reasons: Mapping[str, str]) -> Comparison:
+def compare(measure: Callable[[], tuple[Counts, Counts]], reasons: Mapping[str, Accepted]) -> Comparison:
     """Measure both sides, and repeat that if a count is worse without one of the `reasons`."""
     runs = [measure()]
-    regressions = find_worse(*runs[0]) - reasons.keys()
-    if regressions:
+    regressions = find_unaccepted(*runs[0], reasons)
+    if regressions - {WRONG}:
         runs.append(measure())
-        regressions = confirm(regressions, find_worse(*runs[1]) - reasons.keys())
+        regressions = confirm(regressions, find_unaccepted(*runs[1], reasons))
     return Comparison(runs, regressions, reasons)
+
+
+def explain_skip(job: Job, oldest: str) -> str | None:
+    """Return why `job` cannot run here if the older side has the version `oldest`, or None."""
+    if releases.parse_version(oldest) < releases.parse_version(job.since):
+        return f"it needs a feature of {job.since}, which {oldest} lacks"
+    if job.limits_links and not can_limit_links():
+        return "it needs root and the tc command, to limit links in network namespaces"
+    return None
+
+
+def compare_all(jobs: Sequence[str], compare_job: Callable[[str], Comparison]) -> Iterator[tuple[str, Comparison]]:
+    """Run a few `jobs` at a time. Those that limit links measure time, so each of them runs alone afterward."""
+    parallel = [job for job in jobs if not JOBS[job].limits_links]
+    with ThreadPoolExecutor(PARALLEL_JOBS) as pool:
+        yield from zip(parallel, pool.map(compare_job, parallel), strict=True)
+    for job in jobs:
+        if job not in parallel:
+            yield job, compare_job(job)
 
 
 def measure_both(job: str, pythons: tuple[Path, Path]) -> tuple[Counts, Counts]:
@@ -114,17 +146,32 @@ def main() -> int:
         return compare(partial(measure_both, job, pythons), {} if new else reasons)
 
     print(f"Comparing {options.new or 'the working tree'} with {options.base}. A job takes about a minute.", flush=True)
+    oldest = min(map(releases.read_version, pythons), key=releases.parse_version)
+    runnable = []
+    for job in jobs:
+        reason = explain_skip(JOBS[job], oldest)
+        if reason is None:
+            runnable.append(job)
+        else:
+            print(f"Skipping {job}: {reason}.", flush=True)
     regressions = []
-    with ThreadPoolExecutor(PARALLEL_JOBS) as pool:
-        for job, comparison in zip(jobs, pool.map(compare_job, jobs), strict=True):
-            heading = f"\n{job:<28}{options.base[:12]:>14}{(options.new or 'working tree')[:12]:>14}"
-            print(heading, *comparison.format_rows(), sep="\n", flush=True)
-            regressions += [f"  {job}, {name}" for name in sorted(comparison.regressions)]
+    too_small = []
+    for job, comparison in compare_all(runnable, compare_job):
+        heading = f"\n{job:<34}{options.base[:12]:>14}{(options.new or 'working tree')[:12]:>14}"
+        print(heading, *comparison.format_rows(), sep="\n", flush=True)
+        regressions += [f"  {job}, {name}" for name in sorted(comparison.regressions)]
+        too_small += [
+            f"  {job}, {name}" for name in sorted(find_too_small(*comparison.runs[-1], JOBS[job].main_counts))
+        ]
+    if too_small:
+        print("\nToo small to show a change of a quarter:", *too_small, sep="\n")
+        print("Enlarge each job in benchmarks/compare/jobs.py.")
     if regressions:
-        print(f"\nWorse than {options.base}:", *regressions, sep="\n")
-        print("Fix each, or give the reason for accepting it in benchmarks/compare/accepted.py.")
+        print(f"\nWrong, or worse than {options.base}:", *regressions, sep="\n")
+        print("Fix each. To accept a worse count, give its reason and ceiling in benchmarks/compare/accepted.py.")
+    if regressions or too_small:
         return 1
-    print(f"\nNo regression against {options.base} in {len(jobs)} of {len(JOBS)} jobs.")
+    print(f"\nNo regression against {options.base} in {len(runnable)} of {len(JOBS)} jobs.")
     return 0
 
 

@@ -1,0 +1,79 @@
+"""The job whose devices have links of their own. It needs root, for network namespaces."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+
+from tests.system.lan import Lan
+from tests.system.nodes import Response
+
+from .counts import FAILED, SLOW, SLOWEST
+from .model import NAME, features_of, make_digests
+from .site import Device, Site
+
+HOLDERS = Device("left", 256, 0, link=1), Device("right", 256, 0, link=2)
+READER = Device("reader", 2, 0, link=3)
+READERS = 8
+HEALTHY_MBIT = 20.0  # One such link answers all readers in 0.3 s.
+WEAK_MBIT = 0.5
+SLOW_S = 3.0
+ROUNDS = 6
+
+
+def weak_link(site: Site) -> None:
+    """Eight programs read entries that two other devices both hold. The link of each holder weakens in turn."""
+    lan = site.add_lan(*HOLDERS, READER)
+    site.start(*HOLDERS, READER)
+    digests = make_digests(240)
+    for digest in digests:
+        _store_on_both(site, digest)
+    for holder in HOLDERS:
+        _limit(lan, holder, HEALTHY_MBIT)
+    site.begin(quiet_s=4.0)
+    for turn in range(ROUNDS):
+        _read_while_weakening(site, lan, HOLDERS[turn % 2], digests)
+        time.sleep(6)
+    site.finish(digests, quiet_s=2.0)
+
+
+def _read_while_weakening(site: Site, lan: Lan, holder: Device, digests: Sequence[str]) -> None:
+    def read(digest: str) -> tuple[Response, float]:
+        if digest == digests[len(digests) // 3]:
+            _limit(lan, holder, WEAK_MBIT)
+        started = time.monotonic()
+        response = site.nodes[READER.name].get(_path_of(digest))
+        return response, time.monotonic() - started
+
+    with ThreadPoolExecutor(READERS) as pool:
+        for digest, (response, elapsed_s) in zip(digests, pool.map(read, digests), strict=True):
+            site.counts[SLOW] += elapsed_s > SLOW_S
+            site.counts[SLOWEST] = max(site.counts[SLOWEST], elapsed_s)
+            if response.status == 200:
+                site.check_array(response.array(), features_of(digest))
+            else:
+                site.counts[FAILED] += 1
+    _limit(lan, holder, HEALTHY_MBIT)
+
+
+def _store_on_both(site: Site, digest: str) -> None:
+    file = io.BytesIO()
+    np.save(file, features_of(digest))
+    site.nodes[HOLDERS[0].name].request("PUT", _path_of(digest), file.getvalue(), Content_Type="application/x-npy")
+    for holder in HOLDERS:  # A read leaves a copy, whichever devices own the entry.
+        site.counts[FAILED] += site.nodes[holder.name].get(_path_of(digest)).status != 200
+
+
+def _limit(lan: Lan, device: Device, mbit: float) -> None:
+    """Limit what `device` sends."""
+    command = f"tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 16kb latency 50ms"
+    subprocess.run([*lan.inside(device.link), *command.split()], check=True)
+
+
+def _path_of(digest: str) -> str:
+    return f"/v1/features/{digest}?encoder={NAME}&version=1"
