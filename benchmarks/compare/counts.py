@@ -44,15 +44,15 @@ RULES: dict[str, Noise | None] = {
     FAILED: Noise(),
     "encodes": Noise(1, 0.02),
     "misses": Noise(10, 0.1),
-    "hits": Noise(10, 0.05),  # `function` had 31 to 43 hits in memory on 0.8.0.
-    "MB sent": Noise(3, 0.1),  # `restart` sent 5.0 to 7.8 MB on 0.8.0.
+    "hits": Noise(10, 0.05),
+    "MB sent": Noise(3, 0.1),  # `retraining` sent 25.8 and 27.8 MB in two runs of 0.9.0.
     "MB written": Noise(2, 0.1),
     "bucket requests": Noise(10, 0.1),
     "missing replicas": Noise(2),
     "missing in the bucket": Noise(),
     "health issues": Noise(),
     MEMORY: Noise(5, 0.1),
-    SLOW: Noise(3, 0.12),
+    SLOW: Noise(4, 0.18),  # `weak-link` had 90 and 107 in two runs of 0.9.0.
     SLOWEST: None,
     "CPU seconds": None,  # It depends on what else the machine is doing.
 }

@@ -185,7 +185,7 @@ def retraining(site: Site) -> None:
 
 
 def function(site: Site) -> None:
-    """Two devices run the same cached function over the same images, twice each."""
+    """Two devices run the same cached function over the same images, six times each."""
     # If the results did not fit in memory, timing would decide which of them stay there.
     start_full(site, replace(SMALL, memory_mib=36), replace(MEDIUM, memory_mib=36), SERVER)
     site.begin()
@@ -199,7 +199,7 @@ def function(site: Site) -> None:
 
     for device in SMALL, MEDIUM:
         cached = edgecache.cached(embed, name=NAME, version="1", client=site.connect(device))
-        for image in images * 2:
+        for image in images * 6:
             site.counts[WRONG] += not np.array_equal(cached(image), features_of(digest_of(image), shape))
     site.finish([entry.digest for entry in site.connect(SERVER).entries()])
 
@@ -308,6 +308,7 @@ JOBS = {
     "set-option": Job(set_option, ("encodes",), since="0.8.0"),
     "new-devices": Job(new_devices, (MEMORY, "hits")),
     "replayed-log": Job(replayed_log, ("encodes", "hits", "MB sent")),
+    # Slow reads are no main count, because there should be none.
     "weak-link": Job(weak_link, ("hits: peer", "MB sent"), limits_links=True),
 }
 

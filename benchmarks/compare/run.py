@@ -31,7 +31,7 @@ from .jobs import JOBS, Job
 from .namespaces import can_limit_links
 
 JOB_TIMEOUT_S = 900.0
-PARALLEL_JOBS = 3  # A job spends most of its time waiting for its nodes to fall quiet.
+PARALLEL_JOBS = 4  # A job spends most of its time waiting for its nodes to fall quiet.
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,9 @@ def main() -> int:
         reasons = {name: reason for (each, name), reason in accepted.REASONS.items() if each == job}
         return compare(partial(measure_both, job, pythons), {} if new else reasons)
 
-    print(f"Comparing {options.new or 'the working tree'} with {options.base}. A job takes about a minute.", flush=True)
+    print(
+        f"Comparing {options.new or 'the working tree'} with {options.base}. A job takes up to 4 minutes.", flush=True
+    )
     oldest = min(map(releases.read_version, pythons), key=releases.parse_version)
     runnable = []
     for job in jobs:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import subprocess
+import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,12 +19,13 @@ from .model import NAME, features_of, make_digests
 from .site import Device, Site
 
 HOLDERS = Device("left", 256, 0, link=1), Device("right", 256, 0, link=2)
-READER = Device("reader", 2, 0, link=3)
+READER = Device("reader", 2, 0, flags=("--eviction", "lru"), link=3)  # LRU keeps nothing for the next round.
 READERS = 8
 HEALTHY_MBIT = 20.0  # One such link answers all readers in 0.3 s.
 WEAK_MBIT = 0.5
 SLOW_S = 3.0
-ROUNDS = 6
+WEAK_S = 4.0
+ROUNDS = 20  # Chance decides how many readers each weakening catches.
 
 
 def weak_link(site: Site) -> None:
@@ -38,14 +40,16 @@ def weak_link(site: Site) -> None:
     site.begin(quiet_s=4.0)
     for turn in range(ROUNDS):
         _read_while_weakening(site, lan, HOLDERS[turn % 2], digests)
-        time.sleep(6)
     site.finish(digests, quiet_s=2.0)
 
 
 def _read_while_weakening(site: Site, lan: Lan, holder: Device, digests: Sequence[str]) -> None:
+    recovery = threading.Timer(WEAK_S, _limit, (lan, holder, HEALTHY_MBIT))
+
     def read(digest: str) -> tuple[Response, float]:
-        if digest == digests[len(digests) // 3]:
+        if digest == digests[len(digests) // 2]:
             _limit(lan, holder, WEAK_MBIT)
+            recovery.start()
         started = time.monotonic()
         response = site.nodes[READER.name].get(_path_of(digest))
         return response, time.monotonic() - started
@@ -58,7 +62,7 @@ def _read_while_weakening(site: Site, lan: Lan, holder: Device, digests: Sequenc
                 site.check_array(response.array(), features_of(digest))
             else:
                 site.counts[FAILED] += 1
-    _limit(lan, holder, HEALTHY_MBIT)
+    recovery.join()
 
 
 def _store_on_both(site: Site, digest: str) -> None:
