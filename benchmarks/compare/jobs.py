@@ -234,11 +234,13 @@ def new_devices(site: Site) -> None:
     writer = Device("writer")
     reader = Device("reader")
     site.start(writer, reader, Device("idle"))
+    site.begin(quiet_s=4.0)  # Entries that are stored right after a join may be placed differently.
     digests = make_digests(100)
     store_many(site, site.connect(writer), digests, EMBEDDING)
     site.settle(quiet_s=2.0)
     read(site, site.connect(reader), digests * 2, EMBEDDING)
     site.finish(digests, quiet_s=2.0)
+    assert site.counts["hits: peer"], "no hit came from a peer"
 
 
 def full_disks(site: Site) -> None:
