@@ -147,19 +147,20 @@ def second_site(site: Site) -> None:
 
 def restart(site: Site) -> None:
     """A device restarts, and misses some corrections and deletes meanwhile."""
-    start_full(site, SMALL, MEDIUM, SERVER)
+    device = replace(MEDIUM, memory_mib=48)  # With less, timing decides which entries are in memory afterward.
+    start_full(site, SMALL, device, SERVER)
     digests = make_digests(360)
-    store(site, site.connect(MEDIUM), digests)
+    store(site, site.connect(device), digests)
     site.begin()
     corrected, deleted, unchanged = digests[:50], digests[50:100], digests[100:]
-    site.stop(MEDIUM)
+    site.stop(device)
     client = site.connect(SERVER)
     for digest in corrected:
         site.counts[FAILED] += not client.put(digest, -features_of(digest))
     for digest in deleted:
         site.counts[FAILED] += not client.forget(digest)
-    site.start(MEDIUM)
-    client = site.connect(MEDIUM)
+    site.start(device)
+    client = site.connect(device)
     site.counts[WRONG] += len(client.get_many(deleted))
     for digest in corrected:
         site.check(client.get(digest), -features_of(digest))
@@ -209,7 +210,8 @@ def training(site: Site) -> None:
     start_full(site, SMALL, MEDIUM, SERVER)
     site.begin()
     epochs = "frozen", "frozen", "frozen", "tuned", "frozen", "frozen"
-    assert run_script(site, SERVER, "train", site.directory / "model", "8", *epochs), "nothing was cached"
+    hits = run_script(site, SERVER, "benchmarks.compare.train", site.directory / "model", "8", *epochs)
+    assert hits, "nothing was cached"
     site.finish([])
 
 
@@ -217,7 +219,8 @@ def frozen_tower(site: Site) -> None:
     """Under `edgecache run`, a head trains on a frozen tower whose features nearly fill a lone node."""
     device = Device("workstation", 16, 32)
     site.start(device)
-    assert run_script(site, device, "train", site.directory / "model", "90", *["frozen"] * 4), "nothing was cached"
+    hits = run_script(site, device, "benchmarks.compare.train", site.directory / "model", "90", *["frozen"] * 4)
+    assert hits, "nothing was cached"
     site.finish([])
 
 
@@ -225,7 +228,7 @@ def set_option(site: Site) -> None:
     """Under `edgecache run`, a program in plain torch sets an option on its model before each call."""
     device = Device("workstation", 64, 64)
     site.start(device)
-    run_script(site, device, "set_option")
+    run_script(site, device, "benchmarks.compare.set_option")
     site.finish([])
 
 
@@ -324,9 +327,9 @@ def make_images(count: int) -> list[bytes]:
     return list(map(photo, range(count)))
 
 
-def run_script(site: Site, device: Device, name: str, *arguments: str | Path) -> int:
-    """Run a script of this package under `edgecache run`, count its encodes and wrong results, and return its hits."""
-    script = sys.executable, "-m", f"{__package__}.{name}", *arguments
+def run_script(site: Site, device: Device, module: str, *arguments: str | Path) -> int:
+    """Run a script under `edgecache run`, count its encodes and wrong results, and return its hits."""
+    script = sys.executable, "-m", module, *arguments
     process = site.run("edgecache", "run", "--json", "--url", site.nodes[device.name].url, *script)
     result = json.loads(process.stdout)
     hits = json.loads(process.stderr.splitlines()[-1])["hits"]
