@@ -41,6 +41,9 @@ def weak_link(site: Site) -> None:
     for turn in range(ROUNDS):
         _read_while_weakening(site, lan, HOLDERS[turn % 2], digests)
     site.finish(digests, quiet_s=2.0)
+    # The reader's few hits in memory also came over the links. 0.8.0 has about 20 and the slower 0.9.0 about 50, so
+    # judging them apart would count less waiting as a loss.
+    site.counts["hits: peer"] += site.counts.pop("hits: memory")
 
 
 def _read_while_weakening(site: Site, lan: Lan, holder: Device, digests: Sequence[str]) -> None:
