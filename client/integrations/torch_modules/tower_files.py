@@ -8,12 +8,12 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from ....encoder.hub.model_files import get_cache_directory
 from ....encoder.native.layers import Bytes
+from ....encoder.native.packed_cache import evict_oldest
 from ....encoder.native.packed_file import DamagedFile, PackedFile
 from ....encoder.native.plan import Plan
 
@@ -40,8 +40,6 @@ class TowerFile:
         except (OSError, DamagedFile) as error:
             _log.debug("The tower must be packed: %s", error)
             return None
-        with suppress(OSError):
-            os.utime(self._file.path)  # The least recently used file goes first.
         return sections
 
     def save(self, sections: list[Bytes]) -> list[Bytes]:
@@ -51,7 +49,7 @@ class TowerFile:
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check_private(self._directory)
-            _evict(self._directory, BYTES_MAX - self._nbytes)
+            evict_oldest(self._directory.iterdir(), BYTES_MAX - self._nbytes)
             self._file.save_privately(sections)
         except OSError as error:
             _log.debug("The packed tower stays in memory: %s", error)
@@ -63,17 +61,3 @@ def _check_private(directory: Path) -> None:
     status = directory.stat()
     if sys.platform != "win32" and (status.st_uid != os.geteuid() or status.st_mode & 0o077):
         raise PermissionError(f"{directory} is not private")
-
-
-def _evict(directory: Path, bytes_max: int) -> None:
-    """Delete the oldest files, including those of a crashed writer. A process that has mapped one can still use it."""
-    files = []
-    for path in directory.iterdir():
-        with suppress(FileNotFoundError):
-            status = path.stat()
-            files.append((status.st_mtime_ns, status.st_size, path))
-    total_bytes = 0
-    for _, size_bytes, path in sorted(files, reverse=True):
-        total_bytes += size_bytes
-        if total_bytes > bytes_max:
-            path.unlink(missing_ok=True)
