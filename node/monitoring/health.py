@@ -93,7 +93,7 @@ class EncoderHealth:
         if self._load_error is not None:
             remedy = (
                 "The node retries downloads by itself. Otherwise, fix the model or --encoder, then restart the node. "
-                "Cached features are still served."
+                "Cached features are still served, but those of a model that may have changed need their fingerprint."
             )
             return make_issue("encoder", f"{self._subject} has failed", self._load_error, remedy, LOAD_FAILED)
         if self._download_error:
