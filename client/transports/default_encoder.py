@@ -101,6 +101,10 @@ class DefaultEncoder:
             return default
         return None if weights is None else EncoderName(weights.name, weights.exact_version or "")
 
+    def has_other_weights(self, own: NodeInfo) -> bool:
+        """Return whether the client's `own` node no longer reports the weights that it last did."""
+        return bool(self._weights) and read_own_weights(own, self._weights) != self._weights
+
     def record_result(self, version: str | None, encoder: EncoderName | None) -> bool:
         """Note the followed node's answer to a request for `version`. Return whether its weights may have changed."""
         if encoder is None or (weights := find_own_weights(self._weights, encoder.name, version)) is None:

@@ -115,10 +115,14 @@ class NodeSelector:
 
     # -- returning to the client's own node ---------------------------------------------------------------------
 
-    def record_answered_probe(self, now: float) -> bool:
-        """Note that the client's own node has answered a probe, and return whether to connect to it."""
+    def record_answered_probe(self, now: float, *, has_other_weights: bool = False) -> bool:
+        """Note that the client's own node has answered a probe, and return whether to connect to it.
+
+        If it `has_other_weights`, one probe is enough, because the other nodes are still asked for its old ones.
+        """
         self._answered_probes += 1
-        if not self.is_current(self.own_url) and self._answered_probes < PROBES_BEFORE_RETURN:
+        is_due = has_other_weights or self._answered_probes >= PROBES_BEFORE_RETURN
+        if not self.is_current(self.own_url) and not is_due:
             return False
         self._own_responded_at = now
         self.record_refresh(now)

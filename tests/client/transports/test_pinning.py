@@ -1,10 +1,12 @@
 """A request without a fingerprint keeps its device's weights when it fails over to a member with others."""
 
+import socket
+
 import numpy as np
 import pytest
 from edgecache import Client, NoNodeAnswers, Refused
 from edgecache.client.client import get_core
-from edgecache.client.transports import recovery
+from edgecache.client.transports import node_selector, recovery
 from edgecache.common.model_source import ModelSource
 from edgecache.protocol.keys import EncoderIdentity, digest_of
 
@@ -145,3 +147,18 @@ async def test_still_stream_stops_reusing_frames_once_its_client_has_seen_new_we
     results = [await stream.encode(frame) for _ in range(5)]
     assert {features.key.encoder for features in results} == {THEIRS}
     assert any(features.reused_from for features in results)
+
+
+async def test_client_returns_at_the_first_sign_that_its_node_was_retrained(home, fail_over, serve, monkeypatch):
+    monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_selector, "PROBES_BEFORE_RETURN", 10**6)
+    address = home.http_socket.getsockname()
+    home.http_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    cache, _ = await fail_over(home, MINE)
+    assert (await cache.encode(b"a", encoder="shelf")).key.encoder == MINE
+    home.encoder.known = FakeEncoder(THEIRS).known
+    home.versions.registry.set_local(THEIRS, (4, 8))
+    home.http_socket = socket.create_server(address)
+    await serve(home)
+    await wait_until(lambda: get_core(cache).http.nodes.is_current(home.url))
+    assert (await cache.encode(b"a", encoder="shelf")).key.encoder == THEIRS
