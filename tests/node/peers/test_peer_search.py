@@ -209,3 +209,30 @@ async def test_key_that_a_replica_confirms_before_an_upload_is_fetched():
         rank_holders(cluster)[1].store.put(payloads.encode(np.ones((1, 8), np.float32), key))
         options = reader.lookup.options(FeatureQuery(), 0, first_byte_by=asyncio.get_running_loop().time() + 0.1)
         assert await reader.lookup.find(key, options) is not None
+
+
+@in_virtual_time
+async def test_batch_prefers_a_busy_fast_holder_to_an_idle_slow_one():
+    async with start_site("lan:mbit=100", 6) as (cluster, reader, keys):
+        _, fast, slow = cluster.nodes
+        cluster.network.hosts[slow.name].access.up.bytes_per_s /= 5
+        selector = reader.peer_selector
+        for node, key in product((fast, slow), keys):
+            await selector.get(node.id, key.packed, 5)
+        selector.change_backlog(fast.id, 2_000_000)
+        first = [selector.sort_by_cost([fast.id, slow.id], keys[0].packed, entries)[0] for entries in (1, 32)]
+        assert first == [slow.id, fast.id]
+
+
+@in_virtual_time
+async def test_fetch_from_the_only_holder_counts_toward_its_backlog():
+    async with Cluster(2, link=lambda index: parse_link("lan:mbit=10")) as cluster:
+        reader, holder = cluster.nodes
+        await asyncio.sleep(20)
+        key = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
+        holder.store.put(payloads.encode(np.random.default_rng(0).standard_normal((100, 1000), np.float32), key))
+        read = asyncio.ensure_future(reader.lookup.get(key))
+        await asyncio.sleep(0.02)
+        assert reader.peer_selector.backlog_s(holder.id) > 0
+        assert await read is not None
+        assert reader.peer_selector.backlog_s(holder.id) == 0
