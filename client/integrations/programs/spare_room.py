@@ -1,4 +1,4 @@
-"""Decides whether a node has room that training can fill without evicting anybody's entries."""
+"""Decides whether a node has free room that training may fill."""
 
 from __future__ import annotations
 
