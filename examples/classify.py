@@ -9,7 +9,6 @@ See docs/encoders.md.
 """
 
 import argparse
-import json
 import re
 import sys
 from pathlib import Path
@@ -17,7 +16,7 @@ from pathlib import Path
 import edgecache
 import numpy as np
 from edgecache.encoder.naming import derive_name
-from edgecache.encoder.native.checkpoint import find_own_files
+from edgecache.encoder.native.checkpoint import find_own_files, read_config
 from edgecache.encoder.native.tensor_file import index_tensors
 from edgecache.encoder.spec import Kind, Spec
 
@@ -46,7 +45,7 @@ def choose_pooling(config):
 
 class Head:
     def __init__(self, directory):
-        self.config = json.loads((directory / "config.json").read_bytes())
+        self.config = read_config(directory)
         self.pooling = choose_pooling(self.config)
         self.weights = {}
         for file in find_own_files(directory):
@@ -55,7 +54,8 @@ class Head:
                     self.weights[name] = tensor.read()
         expected = sorted(f"{layer}.{part}" for layer in self.pooling for part in ("bias", "weight"))
         if sorted(self.weights) != expected:
-            raise ValueError(f"unknown head with the tensors {sorted(self.weights)[:6]}: expected {expected}")
+            found = sorted(self.weights)[:6]
+            raise ValueError(f"unknown head with the tensors {found}: expected {expected}, or edit choose_pooling")
 
     def compute_logits(self, tokens):
         if len(tokens) == 1:

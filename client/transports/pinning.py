@@ -48,7 +48,7 @@ class PinningSender:
         assert request.identify is not None
         default = self._default
         if not default.can_ask(self._url):
-            raise CannotStandIn("the default encoder had not loaded and has no name yet")
+            raise CannotStandIn("this client's own node had not loaded its default encoder, which has no name yet")
         if default.name_for(self._url) is None:
             result = await self._send(request, parse)
             if "version" in request.query or default.accept_result(self._url, request.identify(result)):
@@ -70,7 +70,7 @@ class PinningSender:
         if (weights := self._default.weights_for(self._url, name, version)) is None:
             return await self._send(request, parse)
         if weights.exact_version is None:
-            raise CannotStandIn(f"{name} had not loaded, so its weights are unknown")
+            raise CannotStandIn(f"this client's own node had not loaded {name}, so its weights are unknown")
         encoder = EncoderName(weights.name, weights.exact_version)
         return await self._send_weights(request, encoder, parse)
 

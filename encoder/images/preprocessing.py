@@ -160,9 +160,8 @@ def _parse_geometry(config: dict[str, Any]) -> tuple[int, int, int | tuple[int, 
         return crop["height"], crop["width"], size["shortest_edge"]
     if crop is not None and set(size) == {"height", "width"} and all(crop[side] <= size[side] for side in size):
         return crop["height"], crop["width"], (size["height"], size["width"])
-    error_type = (
-        UnsupportedPreprocessing if crop else InvalidValue
-    )  # Without a crop, no runtime gets images of one size.
+    # Without a crop, no runtime gets images of one size.
+    error_type = UnsupportedPreprocessing if crop else InvalidValue
     raise error_type(
         f"its image processor specifies size {size} and crop_size {crop}: expected a height and width, "
         "or a shortest edge, and optionally a crop that fits inside it"

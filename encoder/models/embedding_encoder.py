@@ -54,9 +54,8 @@ class EmbeddingEncoder(ImageEncoder):
         self._texts = None
         if is_projected and config["model_type"] in JOINT_FAMILIES:
             weights_id = base.identity.fingerprint.hex()
-            if mistook_backup_in_0_8(
-                directory, PROJECTED_SUFFIX
-            ):  # It may have packed another text tower under that ID.
+            # 0.8.0 may have packed another text tower under that ID.
+            if mistook_backup_in_0_8(directory, PROJECTED_SUFFIX):
                 weights_id = description.identity.fingerprint.hex()
             self._texts = _TextEncoder(directory, weights, weights_id, sentencepiece)
         release_free_memory()

@@ -92,8 +92,8 @@ class EncoderHealth:
     def check(self) -> Issue | None:
         if self._load_error is not None:
             remedy = (
-                "The node retries downloads by itself. Otherwise, fix the model or --encoder, then restart the node. "
-                "Cached features are still served, but those of a model that may have changed need their fingerprint."
+                "Fix the model or --encoder, then restart the node. Only downloads are retried. Cached features are "
+                "still served, but if the model's files have changed, a request must name their fingerprint."
             )
             return make_issue("encoder", f"{self._subject} has failed", self._load_error, remedy, LOAD_FAILED)
         if self._download_error:

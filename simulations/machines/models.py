@@ -75,7 +75,7 @@ def _read_own_model(model: str) -> ModelProfile:
         shape, relative_work = model_cost.read_model_cost(spec)
     except InvalidValue as error:
         raise InvalidValue(
-            f"model {model}: {error}. For any model that a node runs, "
+            f"model {model}: {str(error).rstrip('.')}. For any model that a node runs, "
             "`edgecache-encoder bench` prints the values of --model and --encode-ms."
         ) from error
     if spec.output:

@@ -451,10 +451,14 @@ def check_models(response: MemberList | str) -> list[Check]:
     detail = _sanitize("; ".join(f"{model} on {', '.join(names)}" for model, names in by_default.items()))
     if len(by_default) == 1:
         return [Check(name, True, detail)]
-    if all(any(runners[model] > 1 for model in list_models(member)) for member in members):
-        return [Check(name, None, detail, "the defaults differ, so pass --encoder NAME to get hits from other devices")]
-    hint = "devices share features only for the same model; start the nodes with the same --encoder, or add a second"
-    return [Check(name, False, detail, hint)]
+    is_shared = all(any(runners[model] > 1 for model in list_models(member)) for member in members)
+    if len({list_models(member)[0].name for member in members}) == 1:
+        hint = "devices share features only for the same weights; finish the upgrade, or give unrelated models a ?name="
+    elif is_shared:
+        hint = "the defaults differ, so pass --encoder NAME to get hits from other devices"
+    else:
+        hint = "devices share features only for the same model; start them with the same --encoder, or add a second"
+    return [Check(name, None if is_shared else False, detail, hint)]
 
 
 def check_unjoined_nodes(cluster: ClusterInfo | str, reachable: Iterable[ServiceRecord]) -> list[Check]:

@@ -20,7 +20,8 @@ from ..support.formatting import Check
 IW_TIMEOUT_S = 1.0
 _SYSTEM_DIRECTORIES = ("/usr/sbin", "/sbin")  # Debian leaves these out of an ordinary user's PATH.
 _STATE = re.compile(rb"Power save: (on|off)\b")  # Some vendors' builds append a timeout.
-_KEEP_OFF = r"printf '[connection]\nwifi.powersave=2\n' | sudo tee /etc/NetworkManager/conf.d/wifi-powersave-off.conf"
+# This just fits a line of the terminal. The file is read after Ubuntu's default-wifi-powersave-on.conf, and so wins.
+_KEEP_OFF = r"printf '[connection]\nwifi.powersave=2\n' | sudo tee /etc/NetworkManager/conf.d/powersave.conf"
 
 
 async def check_power_saving(interfaces: Iterable[InterfaceAddress]) -> list[Check]:
@@ -49,7 +50,7 @@ def _describe(interface: str, is_on: bool) -> Check:
     if not is_on:
         return Check(name, True, "off")
     hint = (
-        f"unless this device is on a battery, run sudo iw dev {shlex.quote(interface)} set power_save off. "
-        f"To keep it off with NetworkManager (otherwise, see docs/running.md), also run {_KEEP_OFF}"
+        f"unless this device is on a battery, run sudo iw dev {shlex.quote(interface)} set power_save off after "
+        f"each boot. With NetworkManager, you can instead run this once and reboot: {_KEEP_OFF}"
     )
     return Check(name, None, "on, so a fetch from this device may take longer than an encode", hint)

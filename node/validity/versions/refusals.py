@@ -23,8 +23,8 @@ def explain_refused_weights(refused: EncoderIdentity, accepted: str) -> tuple[st
     command = format_command("invalidate", refused.name, "--version", spell(refused))
     return (
         f"{refused.name}: the weights of {spell(refused)} have been invalidated, and {accepted} is current",
-        f"Restart the node or program that uses them with the new model. {FILE_NAME_RULE}. Going back deletes the "
-        f"newer entries, and needs --now if no device remembers reverting. To go back, run: {command}",
+        f"Restart the node or program that uses them with the current weights. {FILE_NAME_RULE}. Undoing the "
+        f"invalidation deletes the current entries, and may need --now. To undo it, run: {command}",
     )
 
 

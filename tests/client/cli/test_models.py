@@ -181,6 +181,12 @@ def test_doctor_notices_devices_that_share_no_model(models, results):
     assert [check.ok for check in check_models(MemberList(members))] == results
 
 
+def test_doctor_advises_finishing_an_upgrade():
+    members = [{"name": f"n{digit}", "encoder": f"int8:shelf@local~{digit * 8}"} for digit in "112"]
+    (check,) = check_models(MemberList(members))
+    assert "finish the upgrade" in check.hint
+
+
 async def test_encode_after_a_lookup_counts_as_encoded_rather_than_missed(cache):
     await cache.encode_many([b"small", bytes(100_000)])
     lookups = (await cache.fleet())["totals"]["lookups"]

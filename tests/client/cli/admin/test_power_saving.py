@@ -1,7 +1,11 @@
 """What the doctor makes of the output of `iw`."""
 
+import re
+
 import pytest
 from edgecache.client.cli.admin import power_saving
+from edgecache.client.cli.support.formatting import format_checks
+from edgecache.common.columns import wrap_lines
 from edgecache.common.discovery.interfaces import InterfaceAddress
 
 INTERFACES = [
@@ -24,11 +28,13 @@ def check_with(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("output", ["Power save: on", "Power save: on, timeout 100 ms"])
-async def test_power_saving_gets_advice_but_is_no_fault(check_with, output):
+async def test_power_saving_gets_advice_but_is_no_fault(check_with, monkeypatch, output):
     (check,) = await check_with(f"echo {output}")
     assert check.ok is None
     assert "sudo iw dev wlan0 set power_save off" in check.hint
-    assert "wifi.powersave=2" in check.hint
+    monkeypatch.setenv("COLUMNS", "100")
+    pasted = wrap_lines(format_checks([check], as_json=False))[-1].strip()
+    assert re.fullmatch(r"printf '.*wifi\.powersave=2.*' \| sudo tee /\S+\.conf", pasted)
 
 
 async def test_radio_that_stays_awake_passes(check_with):
