@@ -1,9 +1,10 @@
 import shutil
 
 import pytest
+from edgecache.encoder.hub.model import Model
 from edgecache.encoder.load import load, load_reference
 from edgecache.encoder.naming import derive_name
-from edgecache.encoder.spec import Spec
+from edgecache.encoder.spec import TINY_PREPROCESSING, TINY_SHAPE, Spec
 
 from tests.encoder.models.helpers import saved
 
@@ -33,6 +34,13 @@ def test_name_follows_from_the_spec(spec, name, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+def test_pinned_hub_model_keeps_its_name_beside_a_directory_of_that_name(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "team/shelf").mkdir(parents=True)
+    description = Model(tmp_path, "team/shelf", "a" * 40).describe([], TINY_PREPROCESSING, TINY_SHAPE)
+    assert description.identity.name == derive_name(Spec.parse(f"hf:team/shelf@{'a' * 40}")) == "hf:team/shelf"
+
+
 def test_named_directory_has_the_identity_of_a_copy(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
