@@ -95,9 +95,19 @@ class VersionTable:
 
     def explain_refusals(self) -> list[tuple[str, str]]:
         """Return the reason and remedy for each version that is still refused, of local encoders and recent writes."""
+        return self._explain_each(self.refusals.versions() | self._find_refused_local())
+
+    def explain_refused_encoders(self) -> list[tuple[str, str]]:
+        """Do what `explain_refusals` does for local encoders alone."""
+        return self._explain_each(self._find_refused_local())
+
+    def _find_refused_local(self) -> dict[str, str]:
+        """Return the version of each name under which this node runs only refused encoders."""
         running = {own.name for own in self._registry.local if self.is_current(own)}
-        versions = {own.name: self._version_of(own) for own in self._registry.local if own.name not in running}
-        explanations = (self._explain(name, version) for name, version in (self.refusals.versions() | versions).items())
+        return {own.name: self._version_of(own) for own in self._registry.local if own.name not in running}
+
+    def _explain_each(self, versions: Mapping[str, str]) -> list[tuple[str, str]]:
+        explanations = (self._explain(name, version) for name, version in versions.items())
         return list(filter(None, explanations))
 
     def is_current(self, identity: EncoderIdentity) -> bool:

@@ -96,6 +96,15 @@ async def test_device_with_refused_weights_logs_that_once_and_every_dashboard_sh
     ]
 
 
+async def test_refused_put_degrades_only_the_node_that_received_it(cache, connect, new):
+    await cache.put(DIGEST, features_of(b"a"), encoder="mine@2")
+    await cache.invalidate("mine", "2")
+    with pytest.raises(Refused, match="2 is current"):
+        await cache.put(DIGEST, features_of(b"a"), encoder="mine@1")
+    assert [each["summary"] for each in (await cache.cluster())["node"]["issues"]] == ["A version is being refused"]
+    assert (await (await connect(new)).fleet())["issues"] == []
+
+
 async def test_embeddings_start_over_when_their_weights_disappear(serve, tablet, old, new):
     old.encoder.gate.clear()
     old.encoder.called.clear()
