@@ -136,13 +136,13 @@ class LocalEncoders:
 
     def _list_earlier_weights(self, encoder: LocalEncoder) -> list[str]:
         """Return the NAME@VERSION that selects the last weights of `encoder`, or else each that may have been those."""
-        if encoder.source.is_unchanged:
+        unloaded = self._describe_unloaded(encoder)
+        if encoder.source.is_unchanged or unloaded.is_defined_by_hub:  # Reads by name still work.
             return []
         if encoder in self._last_identities:
             earlier = [self._last_identities[encoder]]
         else:
-            names = self._describe_unloaded(encoder).versions
-            earlier = [each for name in names for each in self._registry.node_encoders(name)]
+            earlier = [each for name in unloaded.versions for each in self._registry.node_encoders(name)]
         accepted = filter(self._table.is_current, earlier)
         return [f"{each.name}@{each.exact_version}" for each in accepted]
 
@@ -252,7 +252,6 @@ class LocalEncoders:
     def _recall_last_loads(self) -> None:
         specs = [encoder.spec for encoder in self._all]
         history = self._registry.history
-        taken = {each.source.name if each.known is None else each.known.identity.name for each in self._all}
         for encoder in self._all:
             if (load := history.find_last_load(encoder.spec)) is not None:
                 self._last_identities[encoder] = load.to_identity()
@@ -261,10 +260,15 @@ class LocalEncoders:
             # A relative directory that has gone missing looks like a hub ID, which gives another name.
             is_missing = load is not None and encoder.source.version is None
             if encoder.source.may_name_itself or is_missing:
-                names = recall_names(history, encoder.spec, specs)
-                if load is None:
-                    names = {name: version for name, version in names.items() if name not in taken}
-                self._recalled_names[encoder] = names
+                self._recalled_names[encoder] = recall_names(history, encoder.spec, specs)
+
+    def _find_name(self, encoder: LocalEncoder) -> str | None:
+        """Return the name that `encoder` has, had at its last load, or gets from its spec."""
+        if encoder.known is not None:
+            return encoder.known.identity.name
+        if encoder in self._last_identities:
+            return self._last_identities[encoder].name
+        return encoder.source.name
 
     def _record_load(self, encoder: LocalEncoder) -> None:
         assert encoder.known is not None
@@ -284,6 +288,9 @@ class LocalEncoders:
         last = self._last_identities.get(encoder)
         source = encoder.source
         versions = dict(self._recalled_names.get(encoder, {}))
+        if last is None:  # Its names are only guesses, which must not block an encoder that works.
+            taken = set(map(self._find_name, self._all))
+            versions = {name: version for name, version in versions.items() if name not in taken}
         if source.name is not None:
             versions.setdefault(source.name, source.version)
         has_lost_download = last is not None and source.version is None

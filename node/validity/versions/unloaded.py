@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from ....protocol.keys import without_fingerprint
+from ....protocol.pooling import PRESET_NAMES
 
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 
 ANY_VERSION = ""
 _EXPORTABLE_KINDS = ("hf", "vit")
+_BUILT_IN_NAMES = (*PRESET_NAMES, "edgecache/", "hf:", "int8:", "onnx:", "vit:")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +52,11 @@ def recall_names(history: WeightHistory, spec: str, configured: Collection[str])
     """
     if (load := history.find_last_load(spec)) is not None:
         return {load.name: _get_open_version(load.to_identity())}
-    versions: dict[str, str | None] = dict.fromkeys(history.list_names_without_specs(len(configured)), ANY_VERSION)
     kind = spec.partition(":")[0]
+    names = history.list_names_without_specs(configured)
+    if kind == "module":  # 0.9.0 recorded no declared identity, so its latest name may be that of an earlier model.
+        names = [name for name in names if not name.startswith(_BUILT_IN_NAMES)]
+    versions: dict[str, str | None] = dict.fromkeys(names, ANY_VERSION)
     for load in history.list_replaced(configured):
         replaced_kind = load.spec.partition(":")[0]
         if load.has_named_itself and replaced_kind == kind:

@@ -30,6 +30,8 @@ class LastLoad(msgspec.Struct, frozen=True):
     release: str
     snapshot: str
     has_named_itself: bool
+    follows_full_start: bool = False
+    """Whether all encoders of one start have loaded since 0.9.0 last wrote the history."""
 
     def __post_init__(self) -> None:
         self.to_identity()  # A damaged file must fail when it is read.
@@ -80,13 +82,24 @@ class WeightHistory:
         """Return the last loads of the specs that are no longer `configured`."""
         return [load for load in self._last_loads.values() if load.spec not in configured]
 
-    def list_names_without_specs(self, count: int) -> list[str]:
-        """Return the latest `count` names if 0.9.0 wrote the history, which does not say which spec had which."""
-        return [] if self._last_loads else list(reversed(self._before_start))[:count]
+    def list_names_without_specs(self, configured: Collection[str]) -> list[str]:
+        """Return the latest names that 0.9.0 recorded, one for each `configured` spec that has not loaded since.
+
+        That release did not record which spec had which name.
+        """
+        if self._has_had_full_start():
+            return []
+        explained = {load.name for load in self._last_loads.values()}
+        names = [name for name in reversed(self._before_start) if name not in explained]
+        return names[: sum(spec not in self._last_loads for spec in configured)]
+
+    def _has_had_full_start(self) -> bool:
+        return any(load.follows_full_start for load in self._last_loads.values())
 
     def record_load(self, load: LastLoad, configured: Collection[str]) -> bool:
         """Remember `load` and return whether that is news. Once nothing is loading, only `configured` specs remain."""
         before = dict(self._last_loads)
+        load = msgspec.structs.replace(load, follows_full_start=not self.is_loading or self._has_had_full_start())
         self._last_loads.pop(load.spec, None)
         for candidate in (load, msgspec.structs.replace(load, snapshot="")):
             if len(msgspec.json.encode(candidate)) <= LAST_LOAD_BYTES_MAX:

@@ -275,6 +275,38 @@ async def test_name_that_release_0_9_0_recorded_is_protected(rollout):
     assert not await rollout.cache.has(DIGEST, encoder="faces")
 
 
+@pytest.mark.parametrize(
+    ("name", "is_protected"), [("palette", True), ("int8:shelf", False), ("dinov2-small?output=pooled", False)]
+)
+async def test_custom_encoder_inherits_no_built_in_name_from_release_0_9_0(cluster, name, is_protected):
+    Path("data/loaded.json").write_text(json.dumps({name: {}}))
+    theirs = weights(1, name)
+    resolve = await beside(cluster, theirs, "module:colors:Colors")
+    if is_protected:
+        with pytest.raises(WeightsUnknown):
+            await resolve(name)
+    else:
+        assert await resolve(name) == theirs
+
+
+async def test_failed_export_keeps_its_name_from_release_0_9_0_and_blocks_no_other(cluster):
+    failed, working = weights(1, "hf:shelf", "local+int8"), weights(2, "hf:door", "local+int8")
+    path = Path("data/versions.json").absolute()
+    Path("data/loaded.json").write_text(json.dumps({"hf:retired": {}, failed.name: {}, working.name: {}}))
+    member = await cluster.start("member", secondary=[Model(failed), Model(weights(3, "hf:retired"))])
+    for _ in range(3):
+        models = configure("onnx:a.onnx", failed, fails=True), configure("onnx:b.onnx", working)
+        node = await cluster.add_peer(member, "board", encoder=models[0], secondary=models[1:], versions_path=path)
+        models[1].loads.set()
+        await node.encoders.local.wait_for_weights(models[1].spec)
+        assert await node.encoder_selector.resolve(FeatureQuery(working.name)) == working
+        assert await node.encoder_selector.resolve(FeatureQuery("hf:retired")) == weights(3, "hf:retired")
+        with pytest.raises(WeightsUnknown):
+            await node.encoder_selector.resolve(FeatureQuery(failed.name))
+        assert await node.persistence.save_versions()
+        await node.leave()
+
+
 @pytest.mark.parametrize("kind", ["hf", "int8"])
 async def test_new_onnx_file_claims_only_the_name_of_a_model_that_it_may_be_an_export_of(cluster, kind):
     old = weights(1, f"{kind}:shelf")
