@@ -225,6 +225,16 @@ async def test_batch_prefers_a_busy_fast_holder_to_an_idle_slow_one():
 
 
 @in_virtual_time
+async def test_batch_tries_a_holder_whose_speed_is_unknown():
+    async with start_site("lan:mbit=100", 6) as (cluster, reader, keys):
+        _, measured, unknown = cluster.nodes
+        selector = reader.peer_selector
+        for key in keys:
+            await selector.get(measured.id, key.packed, 5)
+        assert selector.sort_by_cost([measured.id, unknown.id], keys[0].packed, 32)[0] == unknown.id
+
+
+@in_virtual_time
 async def test_fetch_from_the_only_holder_counts_toward_its_backlog():
     async with Cluster(2, link=lambda index: parse_link("lan:mbit=10")) as cluster:
         reader, holder = cluster.nodes
