@@ -117,6 +117,7 @@ def test_failed_load_that_has_downloaded_its_model_no_longer_follows_the_members
 
 @pytest.mark.slow
 async def test_worker_takes_the_snapshot_and_loads_the_expected_name():
+    onnx.save(onnx.load("shelf/onnx/model.onnx"), "shelf/onnx/model.onnx")  # Python 3.10 cannot load separate weights.
     worker = EncoderWorker(ONNX, threads=1)
     try:
         identity = (await worker.load()).identity
