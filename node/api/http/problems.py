@@ -33,7 +33,7 @@ from ....protocol.problems import ProblemCode, get_general_code
 from ...lookup.query import RequestTimeout
 from ...peers.inconclusive import RETRY_S, InconclusiveMiss
 from ...validity.versions.errors import AmbiguousEncoder, DimensionMismatch, StaleVersion, UnknownEncoder
-from ...writes.errors import NotSaved
+from ...writes.errors import NotSaved, WriteTooSlow
 from ..operations.uploads import InvalidUpload, NoSpace
 
 OPENAI_PATHS = ("/v1/embeddings", "/v1/models")
@@ -67,6 +67,7 @@ _PROBLEM_BY_ERROR: dict[type[Exception], tuple[int, ProblemCode]] = {
     InvalidUpload: (422, ProblemCode.CORRUPT_DATA),
     NoSpace: (507, ProblemCode.NOT_STORED),
     NotSaved: (507, ProblemCode.NOT_STORED),
+    WriteTooSlow: (507, ProblemCode.NOT_STORED),
 }
 
 
