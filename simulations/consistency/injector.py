@@ -12,7 +12,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from ...common.tasks import start_call
 from ...compat import StrEnum
+from ...node.discovery.membership import MemberState
 from ...protocol.errors import InvalidValue
 from .fault_table import FAULT_TABLE, Target
 from .fleet import Fleet
@@ -66,7 +68,7 @@ class Fault(Outage):
 
     kind: FaultKind
     handover_s: float = 0.0
-    """How long a clean shutdown took."""
+    """How long a clean shutdown took until a member learned of it. The node may then still save and upload."""
     jump_s: float = 0.0
     """How far a clock has jumped ahead."""
 
@@ -221,11 +223,28 @@ class FaultInjector:
         """Stop `device` in one of the ways in `STOPS`. The fault lasts until the caller sets its end."""
         fault = self._begin(how, [device])
         if how is FaultKind.SHUTDOWN:
-            await self._fleet.shut_down(device)
-            fault.handover_s = self._now() - fault.started_at
+            departure = start_call(self._wait_for_departure(device))
+            try:
+                await self._fleet.shut_down(device)
+                left_at = departure.result() if departure.done() else self._now()
+            finally:
+                departure.cancel()
+            fault.handover_s = left_at - fault.started_at
         else:
             await self._fleet.kill(device, is_power_cut=how is FaultKind.POWER_CUT)
         return fault
+
+    async def _wait_for_departure(self, device: int) -> float:
+        """Return the time at which a member first sees that the current process of `device` has left."""
+        leaver = self._cluster.nodes[device].id
+        views = [self._cluster.nodes[other].membership for other in self._fleet.running_devices()]
+        views = [view for view in views if leaver in view.in_ring_ids]
+
+        def is_seen() -> bool:
+            return any((member := view.get(leaver)) and member.state is MemberState.LEFT for view in views)
+
+        await self._cluster.wait_until(is_seen, math.inf)
+        return self._now()
 
     @asynccontextmanager
     async def stopped(self, device: int, how: FaultKind) -> AsyncIterator[None]:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 from edgecache.simulations.consistency.injector import FaultKind
@@ -10,7 +11,7 @@ from edgecache.simulations.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from edgecache.simulations.promises.findings import Findings, Limit, Promise
 from edgecache.simulations.promises.honesty import ListingCheck
-from edgecache.simulations.promises.retention import RetentionCheck
+from edgecache.simulations.promises.retention import CopyLoss, RetentionCheck
 from edgecache.simulations.promises.site import MODEL, Site
 
 
@@ -59,3 +60,22 @@ async def test_only_an_unnoticed_return_excuses_the_new_entry_of_a_restarted_mem
         await ListingCheck(site, findings, retention).check(reader)
     assert (Promise.HONESTY in findings.violations) == (case != "unnoticed return")
     assert findings.events[f"known limit ({Limit.UNNOTICED_RETURN})"] == (case == "unnoticed return")
+
+
+@pytest.mark.parametrize("is_evicted_since", [True, False])
+@in_virtual_time
+async def test_member_is_away_from_its_announcement_although_it_still_saves(is_evicted_since, monkeypatch):
+    findings = Findings()
+    site = Site(2, random.Random(5), findings.events)
+    retention = RetentionCheck(site, findings)
+    async with site.fleet.cluster:
+        await asyncio.sleep(60)
+        reader, leaver, heir, *_ = site.members
+        monkeypatch.setattr(site.nodes[leaver].persistence, "finish_erasure", partial(asyncio.sleep, 5))
+        key, stopped_at = numbered_key(1, MODEL).packed, site.now()
+        async with site.injector.stopped(leaver, FaultKind.SHUTDOWN):
+            retention.promised[key], retention.copies[key] = 1.0, {leaver: 1.0}
+            retention.drops[key] = [CopyLoss(heir, stopped_at + (2 if is_evicted_since else 0), None)]
+            await ListingCheck(site, findings, retention).check(reader)
+    assert (Promise.HONESTY in findings.violations) != is_evicted_since
+    assert findings.events[f"known limit ({Limit.EVICTED_SINCE})"] == is_evicted_since
