@@ -49,9 +49,9 @@ def save(directory, architecture=CLASSIFIERS[0]):
 @pytest.mark.parametrize("architecture", CLASSIFIERS)
 def test_logits_match_transformers(architecture, tmp_path):
     expected = save(tmp_path, architecture)
-    tokens = load(f"int8:{tmp_path}").encode_image(IMAGE)
+    tokens = load(f"hf:{tmp_path}").encode_image(IMAGE)
     head = Head(tmp_path)
-    np.testing.assert_allclose(head.compute_logits(tokens), expected, atol=0.015)
+    np.testing.assert_allclose(head.compute_logits(tokens), expected, atol=0.005)
     assert head.classify(tokens) == LABELS[expected.argmax()]
 
 
