@@ -6,10 +6,13 @@ Pillow is optional for clients, so import this module only from code that alread
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 from PIL.Image import Transpose
 
+EXIF_PREFIX = b"Exif\0\0"
 ORIENTATION_TAG = 0x0112
 TRANSPOSE_BY_ORIENTATION = {
     2: Transpose.FLIP_LEFT_RIGHT,
@@ -28,6 +31,16 @@ _TYPE_SHORT = 3
 _ENTRY_BYTES = 12
 
 
+class Entry(NamedTuple):
+    """An entry of a TIFF directory, at `offset` in the EXIF data."""
+
+    offset: int
+    tag: int
+    field_type: int
+    values: int
+    first_short: int
+
+
 def read_orientation(exif: object) -> int | None:
     """Return the orientation in raw EXIF data, or None if `exif` is not bytes or has no readable orientation.
 
@@ -35,13 +48,18 @@ def read_orientation(exif: object) -> int | None:
     """
     if not isinstance(exif, bytes):
         return None
-    tiff = exif.removeprefix(b"Exif\0\0")
+    for entry in iter_entries(exif):
+        if (entry.tag, entry.field_type, entry.values) == (ORIENTATION_TAG, _TYPE_SHORT, 1):
+            return entry.first_short
+    return None
+
+
+def iter_entries(exif: bytes) -> Iterator[Entry]:
+    """Yield the entries of the first directory in raw EXIF data, as far as they are complete."""
+    tiff = exif.removeprefix(EXIF_PREFIX)
     order = "<" if tiff.startswith(b"II") else ">"
     with suppress(struct.error):  # The data is truncated.
         (start,) = struct.unpack_from(order + "I", tiff, 4)
         (entries,) = struct.unpack_from(order + "H", tiff, start)
         for offset in range(start + 2, start + 2 + _ENTRY_BYTES * entries, _ENTRY_BYTES):
-            tag, field_type, count, value = struct.unpack_from(order + "HHIH", tiff, offset)
-            if (tag, field_type, count) == (ORIENTATION_TAG, _TYPE_SHORT, 1):
-                return int(value)
-    return None
+            yield Entry(len(exif) - len(tiff) + offset, *struct.unpack_from(order + "HHIH", tiff, offset))

@@ -73,8 +73,10 @@ class Previews:
 def _shrink(contents: bytes, side: int) -> bytes:
     """Return an upright JPEG without metadata, whose shorter side is at most `side`."""
     image = decode_image(contents, side // DRAFT_MARGIN)  # Only a model needs the margin.
-    longer = ASPECT_RATIO_MAX * side
-    image.thumbnail((longer, side) if image.width > image.height else (side, longer))
+    scale = min(side / min(image.size), ASPECT_RATIO_MAX * side / max(image.size))
+    if scale < 1:  # From Pillow 13.1 on, `thumbnail` can round a side down to 0.
+        size = max(1, round(scale * image.width)), max(1, round(scale * image.height))
+        image = image.resize(size, reducing_gap=2.0)
     image.info.clear()
     file = io.BytesIO()
     image.save(file, "JPEG", quality=JPEG_QUALITY)

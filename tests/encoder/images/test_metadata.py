@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import io
+
 import numpy as np
 import pytest
+from edgecache.encoder.images.metadata import hide_jpeg_resolution
 from PIL import Image
 
 from .helpers import noise, pixels_of, saved
@@ -38,3 +41,12 @@ def test_a_png_with_a_broken_metadata_chunk_is_read() -> None:
     file = saved(Image.fromarray(UPRIGHT), dpi=(72, 72))
     at = file.index(b"pHYs") + 5
     assert np.array_equal(pixels_of(file[:at] + b"\xff" + file[at + 1 :]), UPRIGHT)
+
+
+def test_hiding_the_resolution_of_a_jpeg_keeps_its_other_tags_and_its_pixels(exif: Image.Exif) -> None:
+    file = saved(ROTATED, "JPEG", exif=exif)
+    hidden = hide_jpeg_resolution(file)
+    assert set(Image.open(io.BytesIO(hidden)).getexif()) == set(exif) - {0x011A} | {0xFFFF}
+    assert np.array_equal(pixels_of(hidden), pixels_of(file))
+    for other in hidden, file[:40], saved(ROTATED, "JPEG"), saved(ROTATED, "PNG", exif=exif):
+        assert hide_jpeg_resolution(other) is None
