@@ -14,7 +14,7 @@ from ....protocol.features import Source
 from ...client import Client, get_core
 from ...errors import ModelGone, Refused
 from ...execution import ON_LOOP
-from ...member_models import has_absent_members, has_unidentified_models, list_running_models
+from ...member_models import has_absent_members, may_run
 from ...similarity import Similar, wait_for_indexes
 from ...transports.default_encoder import EncoderName
 
@@ -100,10 +100,12 @@ class CommandClient(Client):
     async def _find_successor(self, kept: EncoderName) -> str | None:
         """Return the default model that has replaced `kept`, or None if a member runs `kept` or may return with it."""
         with suppress(EdgeCacheError):
+            asked = self._http.nodes.urls[0]
             fleet = await self.fleet()
-            if has_unidentified_models(fleet) or any(kept.matches(model) for model in list_running_models(fleet)):
+            if may_run(fleet, kept):
                 return None
-            is_own_node = self._http.default_encoder.follows(self._http.nodes.urls[0])
+            # The client may have failed over, or returned to its node, while it waited for the response.
+            is_own_node = all(map(self._http.default_encoder.follows, (asked, self._http.nodes.urls[0])))
             defaults = [fleet["node"].get("encoder")] if is_own_node else []
             # A laptop that left last week is no reason to expect the model back.
             workers = [member for member in fleet["members"] if member["name"] in self._workers] or fleet["members"]

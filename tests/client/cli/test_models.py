@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
 from edgecache import Client, Refused
 from edgecache.client.cli.admin.doctor import MemberList, check_models
 from edgecache.client.cli.support.command_client import CommandClient
+from edgecache.client.client import get_core
 from edgecache.client.errors import ModelGone
 from edgecache.client.transports.default_encoder import EncoderName
 from edgecache.node.validity.versions.refusals import REMEMBER_S
@@ -91,7 +92,7 @@ async def test_text_goes_to_the_only_model_that_reads_it(run, cluster, node):
 async def test_command_ends_when_its_model_has_been_replaced(run, node):
     async with CommandClient(node.url) as command:
         assert (await command.encode(b"a")).key.encoder == OWN
-        node.encoder.known = FakeEncoder(SECOND).known
+        node.encoder.known = node.encoder._description = FakeEncoder(SECOND).known
         node.versions.registry.set_local(SECOND, (4, 8))
         await run("put", "b.jpg")
         assert (await command.encode(b"a")).key.encoder == OWN
@@ -108,6 +109,31 @@ async def test_model_of_another_member_is_the_successor_unless_a_member_is_away(
         fleet = {"node": {}, "members": [member, member | {"name": "other", "state": state}]}
         command.fleet = AsyncMock(return_value=fleet)
         assert await command._find_successor(EncoderName.from_identity(OWN)) == successor
+
+
+async def test_model_that_has_just_loaded_is_not_gone(run, node):
+    async with CommandClient(node.url) as command:
+        fleet = await command.fleet()
+        loaded = fleet["members"][0] | {"encoder": None}  # Its state has the identity, which is not registered yet.
+        other = loaded | {"name": "other", "encoder": "second@1", "encoder_states": []}
+        command.fleet = AsyncMock(return_value={"node": {}, "members": [loaded, other]})
+        assert await command._find_successor(EncoderName.from_identity(OWN)) is None
+        assert await command._find_successor(EncoderName.from_identity(THIRD)) == "second@1"
+
+
+async def test_default_of_another_node_is_no_successor_if_the_client_returns_meanwhile(run, node, monkeypatch):
+    async with CommandClient(node.url) as command:
+        real, urls = await command.fleet(), ["http://other:7600", node.url]
+        away = real["members"][0] | {"encoder": None, "encoder_states": [], "state": "dead"}
+
+        async def respond_from_the_other_node():
+            urls.reverse()
+            return {"node": {"encoder": "second@1"}, "members": [away]}
+
+        command.fleet = respond_from_the_other_node
+        with monkeypatch.context() as patch:
+            patch.setattr(get_core(command).http, "nodes", Mock(urls=urls))
+            assert await command._find_successor(EncoderName.from_identity(OWN)) is None
 
 
 async def test_clearing_one_version_keeps_the_others_rolling(run, cache):
