@@ -79,11 +79,11 @@ class FileRetentionCheck(RetentionCheck):
         return room <= 0
 
     def has_lost_new_label(self, key: bytes) -> bool:
-        """Return whether the label is gone because a crash took a copy, which undoes the indexing of `key`."""
+        """Return whether the label is gone because a device or its disk failed, which undoes the indexing of `key`."""
         record = packed_record_key(key)
         if record not in self.promised or self.copies[record] or self._excuse_loss(record) is None:
             return False
-        return any(drop.excuse is Limit.UNSYNCED for drop in self.drops[record])
+        return any(drop.excuse in (Limit.UNSYNCED, Limit.SECOND_FAILURE) for drop in self.drops[record])
 
     def _may_be_last_copy(self, device: int, key: bytes) -> bool:
         """Return whether `device` has the only copy, or one so new that no key list can have shown it another."""
@@ -202,7 +202,7 @@ class FullDiskChecker:
         for key in filter(self._retention.has_lost_new_label, self._retention.files):
             self._retention.promised.pop(key, None)
             self._unreported.discard(key)
-            self._findings.skip("file whose new label a crash took")
+            self._findings.skip("file whose new label a failure took")
         self._retention.check_settled()
         raise_if_violated(self._findings, self._site, self._seed)
 
