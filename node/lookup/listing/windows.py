@@ -1,7 +1,8 @@
 """Sorts this node's keys by position, one bounded window at a time.
 
 The store is a hash table, so finding the keys in a range takes a pass over all of them. A window lets one pass serve
-many pages. It belongs to one listing, so a later listing never sees an older snapshot.
+many pages. It also follows the store from then on, because an entry may move here from a member that leaves, and would
+otherwise be listed by neither.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 # The expected number of keys in a window, at 40 bytes each. One that reaches twice as many is cut back to this.
 WINDOW_KEYS = 131_072
 WINDOWS_MAX = 8
+# A window is scanned again once this many of its digests have changed, at about 150 bytes each.
+CHANGES_MAX = 32_768
 IDLE_S = 30.0
 
 
@@ -51,18 +54,60 @@ class SortedDigests:
         return list(zip(self.positions[first:last].tolist(), self.digests[first:last].tolist(), strict=True)), stop
 
 
+class _Changes:
+    """The digests that have been added to or removed from the range of a window since its scan began."""
+
+    def __init__(self, request: ListEntries, stop: int) -> None:
+        self.has_overflowed = False
+        self._prefixes = set(request.prefixes)
+        self._encoders = _encoders_of(request)
+        self._start = request.start
+        self._stop = stop
+        self._positions: dict[bytes, int] = {}
+
+    def record(self, key: bytes) -> None:
+        if self.has_overflowed or not self._is_wanted(key):
+            return
+        digest = key[:DIGEST_BYTES]
+        position = position_of(digest)
+        if self._start <= position < self._stop:
+            self._positions[digest] = position
+            self.has_overflowed = len(self._positions) > CHANGES_MAX
+
+    def _is_wanted(self, key: bytes) -> bool:
+        if self._prefixes:
+            return key[:PREFIX_BYTES] in self._prefixes
+        return key[DIGEST_BYTES:] in self._encoders
+
+    def select(self, start: int, stop: int) -> list[tuple[int, bytes]]:
+        return [(position, digest) for digest, position in self._positions.items() if start <= position < stop]
+
+
 @dataclass(slots=True)
 class _Window:
     subject: bytes | tuple[bytes, ...]
     """An encoder digest, or else digest prefixes, for which one window serves all encoders."""
     start: int
     scan: asyncio.Task[SortedDigests]
+    changes: _Changes
     timer: asyncio.TimerHandle | None = None
     is_read: bool = False
 
     def contains(self, position: int) -> bool:
         """Return whether `position` is in this window, whose end is known only after the scan."""
+        if self.changes.has_overflowed:
+            return False
         return position == self.start or (self.is_read and self.start < position < self.scan.result().stop)
+
+    def select(self, start: int, stop: int, limit: int) -> tuple[list[tuple[int, bytes]], int]:
+        """Do what `SortedDigests.select` does, including the digests that have changed since the scan."""
+        found, end = self.scan.result().select(start, stop, limit)
+        if not (changed := self.changes.select(start, end)):
+            return found, end
+        found = sorted({*found, *changed})
+        if len(found) > limit:
+            end = found[limit - 1][0] + 1
+        return [(position, digest) for position, digest in found if position < end], end
 
 
 class KeyWindows:
@@ -74,16 +119,16 @@ class KeyWindows:
         self._tasks: TaskSet[SortedDigests] = TaskSet()
 
     async def select(self, request: ListEntries, wait_s: float) -> tuple[list[tuple[int, bytes]], int]:
-        """Do what `SortedDigests.select` does. The result ends at `start` if the keys take longer than `wait_s`."""
+        """Do what `_Window.select` does. The result ends at `start` if the keys take longer than `wait_s`."""
         start = request.start
         if (window := self._open(request)) is None:
             await asyncio.sleep(wait_s)
             return [], start
         await asyncio.wait([window.scan], timeout=wait_s)
-        if not window.scan.done() or window.scan.cancelled():
+        if not window.scan.done() or window.scan.cancelled() or window.changes.has_overflowed:
             return [], start
         window.is_read = True
-        return window.scan.result().select(start, request.stop, request.limit)
+        return window.select(start, request.stop, request.limit)
 
     def _open(self, request: ListEntries) -> _Window | None:
         """Return the window that contains the requested start, or None if there is no room for another."""
@@ -96,7 +141,10 @@ class KeyWindows:
             self._drop(victim)
         if window is None or window.subject != subject or not window.contains(request.start):
             self._drop(listing)
-            window = _Window(subject, request.start, self._tasks.start(self._scan(request)))
+            stop = self._estimate_stop(request)
+            changes = _Changes(request, stop)
+            self._store.add_change_listener(changes.record)
+            window = _Window(subject, request.start, self._tasks.start(self._scan(request, stop)), changes)
         elif window.timer is not None:
             window.timer.cancel()
         self._windows.pop(listing, None)
@@ -107,16 +155,21 @@ class KeyWindows:
     def _drop(self, listing: int) -> None:
         if (window := self._windows.pop(listing, None)) is not None:
             window.scan.cancel()
+            self._store.remove_change_listener(window.changes.record)
             if window.timer is not None:
                 window.timer.cancel()
 
-    async def _scan(self, request: ListEntries) -> SortedDigests:
+    def _estimate_stop(self, request: ListEntries) -> int:
+        """Return the position up to which a window from the requested start is expected to have `WINDOW_KEYS`."""
         if request.prefixes:
-            return await _collect(self._find_prefixes(request.prefixes), request.start, POSITION_END)
-        encoders = request.encoder, label_encoder(request.encoder).digest
-        count = sum(map(self._store.count_of, encoders))
-        stop = min(POSITION_END, request.start + POSITION_END * WINDOW_KEYS // max(1, count))
-        batches = chain.from_iterable(map(self._store.scan_keys, filter(self._store.count_of, encoders)))
+            return POSITION_END
+        count = sum(map(self._store.count_of, _encoders_of(request)))
+        return min(POSITION_END, request.start + POSITION_END * WINDOW_KEYS // max(1, count))
+
+    async def _scan(self, request: ListEntries, stop: int) -> SortedDigests:
+        if request.prefixes:
+            return await _collect(self._find_prefixes(request.prefixes), request.start, stop)
+        batches = chain.from_iterable(map(self._store.scan_keys, filter(self._store.count_of, _encoders_of(request))))
         return await _collect(batches, request.start, stop)
 
     def _find_prefixes(self, prefixes: tuple[bytes, ...]) -> Iterator[list[bytes]]:
@@ -136,6 +189,11 @@ class KeyWindows:
         for listing in tuple(self._windows):
             self._drop(listing)
         await self._tasks.close()
+
+
+def _encoders_of(request: ListEntries) -> tuple[bytes, bytes]:
+    """Return the digests of the requested encoder and of its labels."""
+    return request.encoder, label_encoder(request.encoder).digest
 
 
 async def _collect(batches: Iterable[list[bytes]], start: int, stop: int) -> SortedDigests:

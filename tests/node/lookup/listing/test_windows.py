@@ -2,14 +2,14 @@
 
 import asyncio
 import itertools
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 from edgecache.node.lookup.listing import windows
 from edgecache.protocol.keys import FeatureKey
 from edgecache.protocol.label_records import pack_record
 from edgecache.protocol.labels import ImageLabel
-from edgecache.protocol.listing import POSITION_END
+from edgecache.protocol.listing import POSITION_END, position_of
 from edgecache.simulations.machines.memory_directory import MemoryDirectory
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from msgspec.structs import replace
@@ -57,7 +57,7 @@ async def test_prefixes_select_entries_in_one_pass_before_any_is_read(ignores_pr
         assert [label.name for page in pages for entry in page.entries for label in entry.labels] == ["a.jpg"]
         assert not any(page.unlisted for page in pages)
         if not ignores_prefixes:
-            assert {key[:4] for call in reads.call_args_list for key in call.args[0]} == set(prefixes)
+            assert {key[:4] for read in reads.call_args_list for key in read.args[0]} == set(prefixes)
             assert passes.call_count == 1
 
 
@@ -85,6 +85,32 @@ async def test_a_prefix_finds_an_entry_that_reaches_the_disk_during_the_scan(bat
     await disk.flush()
     assert {digest[-1] for batch in [*batches, *scan] for digest in batch} == {1, 2}
     await disk.close()
+
+
+@pytest.mark.parametrize(("changes_max", "scans"), [(50, 1), (49, 2), (5, 2)])
+@in_virtual_time
+async def test_window_finds_later_entries_and_is_scanned_again_after_too_many(changes_max, scans, monkeypatch):
+    monkeypatch.setattr(windows, "CHANGES_MAX", changes_max)
+    async with bare_cluster(1, disk=lambda index: FakeTier()) as cluster:
+        store = cluster.nodes[0].store
+        await store.disk_gate.wait_until_readable(None)
+        listeners = list(store.memory.change_listeners)
+        store.put(payload(0))
+        store.scan_keys = Mock(wraps=store.scan_keys)
+        key_windows = windows.KeyWindows(store)
+        await key_windows.select(request(), 1)
+        for number in range(1, 51):
+            store.put(payload(number))
+            store.put(payload(100 + number, ENCODERS[1]))
+        digests, start = [], 0
+        while start < POSITION_END:
+            found, start = await key_windows.select(replace(request(), start=start, limit=7), 1)
+            assert len(found) <= 7
+            digests += [digest for _, digest in found]
+        assert digests == sorted((payload(number).key.digest for number in range(51)), key=position_of)
+        assert store.scan_keys.call_args_list.count(call(MINE.digest)) == scans
+        await key_windows.close()
+        assert store.memory.change_listeners == listeners
 
 
 class Windows:
