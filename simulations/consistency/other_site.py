@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from .workload import Workload
 
 CLEAR_TIMEOUT_S = 180.0  # After an outage, the circuit breaker delays a clear.
+CLEAR_ATTEMPTS = 10
 
 SHARED, OUTDATED = (EncoderIdentity.declared(name, "1") for name in ("shared", "outdated"))
 SHARED_KEYS = [numbered_key(number, SHARED) for number in range(400, 412)]
@@ -63,7 +64,7 @@ class OtherSite:
         await asyncio.sleep(2 * UNSYNCED_S)
 
         async with self._injector.absence(absent, is_cut_off=is_cut_off):
-            await workload.clear(SHARED_KEYS, version=rng.choice([None, SHARED.version]))
+            await self._clear(rng.choice([None, SHARED.version]))
             bucket.is_down = False
             self._nodes[present].versions.registry.register(OUTDATED)
             await self._nodes[present].invalidator.invalidate(OUTDATED.name, "2")
@@ -72,6 +73,13 @@ class OtherSite:
             await self._upload(_UPLOADED_KEYS)
             await asyncio.sleep(UNSYNCED_S)
         workload.read_only_keys = SHARED_KEYS
+
+    async def _clear(self, version: str | None) -> None:
+        """Repeat the clear until it is acknowledged. Without it, the puts stay, and no fill may replace them."""
+        for _ in range(CLEAR_ATTEMPTS):
+            if await self._workload.clear(SHARED_KEYS, version=version):
+                return
+        self._workload.report(None, f"no progress: none of {CLEAR_ATTEMPTS} clears was acknowledged")
 
     async def _upload(self, keys: list[FeatureKey]) -> None:
         """Start a node at the other site, store fills on it, and stop it once it has uploaded them."""
