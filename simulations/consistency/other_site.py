@@ -75,7 +75,10 @@ class OtherSite:
         workload.read_only_keys = SHARED_KEYS
 
     async def _clear(self, version: str | None) -> None:
-        """Repeat the clear until it is acknowledged. Without it, the puts stay, and no fill may replace them."""
+        """Clear `SHARED`, and retry until a node acknowledges it.
+
+        If the clear were lost, the cluster's puts would stay in the bucket and block the other site's uploads.
+        """
         for _ in range(CLEAR_ATTEMPTS):
             if await self._workload.clear(SHARED_KEYS, version=version):
                 return

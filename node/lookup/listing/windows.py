@@ -100,7 +100,10 @@ class _Window:
         return position == self.start or (self.is_read and self.start < position < self.scan.result().stop)
 
     def select(self, start: int, stop: int, limit: int) -> tuple[list[tuple[int, bytes]], int]:
-        """Do what `SortedDigests.select` does, including the digests that have changed since the scan."""
+        """Return the first digests in a range with their positions, and the position at which the result ends.
+
+        This includes the digests that have changed since the scan began, some of which may no longer be stored.
+        """
         found, end = self.scan.result().select(start, stop, limit)
         if not (changed := self.changes.select(start, end)):
             return found, end
@@ -119,7 +122,10 @@ class KeyWindows:
         self._tasks: TaskSet[SortedDigests] = TaskSet()
 
     async def select(self, request: ListEntries, wait_s: float) -> tuple[list[tuple[int, bytes]], int]:
-        """Do what `_Window.select` does. The result ends at `start` if the keys take longer than `wait_s`."""
+        """Return the first digests in the requested range with their positions, and the position at which they end.
+
+        If the scan takes longer than `wait_s` or must be repeated, the result is empty and ends at `request.start`.
+        """
         start = request.start
         if (window := self._open(request)) is None:
             await asyncio.sleep(wait_s)
@@ -160,7 +166,7 @@ class KeyWindows:
                 window.timer.cancel()
 
     def _estimate_stop(self, request: ListEntries) -> int:
-        """Return the position up to which a window from the requested start is expected to have `WINDOW_KEYS`."""
+        """Return the position at which a new window should end, so that it holds about `WINDOW_KEYS` keys."""
         if request.prefixes:
             return POSITION_END
         count = sum(map(self._store.count_of, _encoders_of(request)))
