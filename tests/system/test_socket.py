@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 import sys
 import threading
 from hashlib import sha256
@@ -119,6 +120,35 @@ def test_threads_and_a_forked_process_share_a_client(node) -> None:
             os._exit(0 if all(client.get(digest, **ENCODER_ARGS) is not None for digest in DIGESTS) else 1)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         assert client.get(DIGESTS[0], **ENCODER_ARGS) is not None
+
+
+# Each fork decodes the node's responses for the first time. Frequent switches between threads widen the race.
+CLIENTS_IN_THREADS = """
+import os, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from edgecache import SyncClient
+
+def get(digest):
+    with SyncClient(sys.argv[1], encoder="mine", version="1", timeout_s=60) as cache:
+        barrier.wait()
+        return cache.get(digest) is not None
+
+barrier = threading.Barrier(len(sys.argv[2:]))
+for _ in range(20):
+    if os.fork() == 0:
+        sys.setswitchinterval(1e-5)
+        os._exit(0 if all(ThreadPoolExecutor(barrier.parties).map(get, sys.argv[2:])) else 1)
+    print(os.waitstatus_to_exitcode(os.wait()[1]), flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_threads_can_each_start_a_client(node) -> None:
+    """Before 0.23, msgspec crashed the process if two threads converted a struct for the first time."""
+    with SyncClient(node.url) as client:
+        filled(client)
+    command = [sys.executable, "-c", CLIENTS_IN_THREADS, node.url, *(digest.hex() for digest in DIGESTS)]
+    assert subprocess.check_output(command, text=True).split() == ["0"] * 20
 
 
 def test_client_reconnects_after_node_restart(nodes: Processes, node, forbid_http) -> None:
