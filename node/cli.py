@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
 from ..common.escaping import echo, escape_controls
+from ..common.startup import guard_imports
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -20,12 +20,13 @@ def node_main() -> int:
     if sys.platform == "win32":
         return _fail(1, OSError("Nodes need Linux or macOS. Run the node in WSL 2 or on another device."))
     _exit_on_signals()  # Before the imports, which dominate startup time.
-    from ..common import command_line
+    with guard_imports():
+        from ..common import command_line
 
-    command_line.prepare_streams()
-    from ..common import logs, variables
-    from ..protocol.errors import EdgeCacheError, InvalidValue
-    from .daemon.user_settings import config as configuration
+        command_line.prepare_streams()
+        from ..common import logs, variables
+        from ..protocol.errors import EdgeCacheError, InvalidValue
+        from .daemon.user_settings import config as configuration
 
     try:
         config = configuration.load(sys.argv[1:], os.environ)
@@ -33,12 +34,9 @@ def node_main() -> int:
         return _fail(2, error)
     logs.configure_logging(config.log_format)
     variables.warn_about_unknown_variables()
-    # Imported objects are never freed. Scanning them for garbage takes a fifth of the startup time and recurs later.
-    gc.disable()
-    from .daemon import process  # Imported late to keep --help fast.
+    with guard_imports():
+        from .daemon import process  # Imported late to keep --help fast.
 
-    gc.freeze()
-    gc.enable()
     try:
         run_event_loop(process.run(config, os.environ, lambda: configuration.load(sys.argv[1:], os.environ)))
     except InvalidValue as error:

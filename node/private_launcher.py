@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ..common.private_node import DISK_VARIABLE, Budget, RunDirectory, create_run_directory, default_data_root
+from ..common.startup import guard_imports
 from .daemon.private_node.lock import POLL_S, TAKEOVER_TIMEOUT_S, PrivateLock
 
 # The lock's holder may be a private node that is starting or exiting.
@@ -34,9 +35,10 @@ def main() -> None:
             _report(requested_bytes=_read_requested_bytes())
             return
         os.dup2(os.open(directory.log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), sys.stderr.fileno())
-        from ..common.logs import configure_logging
-        from .cli import run_event_loop
-        from .daemon.private_process import serve
+        with guard_imports():
+            from ..common.logs import configure_logging
+            from .cli import run_event_loop
+            from .daemon.private_process import serve
 
         configure_logging("text")
         run_event_loop(serve(directory, root, os.environ, _report_ready))

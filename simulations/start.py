@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from ..common.interrupts import exit_on_interrupt
+from ..common.startup import guard_imports
 
 
 def main() -> int:
     """Run the command line and return its exit status. Ctrl-C during the imports exits with status 130."""
-    with exit_on_interrupt():
+    with guard_imports():
         from .cli import main as run
     return run()

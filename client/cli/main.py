@@ -1,7 +1,7 @@
 """Dispatch and error handling for the `edgecache` command.
 
 The exit status is 0 on success, 1 if something was not found or was refused, 2 for a usage error and 3 if no node
-responds. The `key` and `completion` subcommands do not need a node.
+responds. Local subcommands, such as `key` and `run`, neither create nor import a client.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ def main(
         if isinstance(arguments.run, str):  # MODULE.FUNCTION
             module, _, function = arguments.run.rpartition(".")
             with import_guard():
-                import_module("..client", __package__)
+                if not arguments.is_local:
+                    import_module("..client", __package__)
                 arguments.run = getattr(import_module(f".{module}", __package__), function)
         if arguments.is_local:
             status: int = arguments.run(arguments)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ...common.startup import BLAS_VARIABLES
 from ...common.tasks import spawn, start_call
 from ...compat import aio, python_command
 from ...protocol.errors import (
@@ -116,8 +117,7 @@ class WorkerProcess:
             "OMP_NUM_THREADS": str(threads),
             # With one core busy, spin-waiting threads took 1,531 ms per image instead of 150.
             "OMP_WAIT_POLICY": "PASSIVE",
-            # By default, numpy's idle threads spin for about 0.15 s after each product. This allows 2¹⁶ cycles.
-            "OPENBLAS_THREAD_TIMEOUT": "16",
+            **BLAS_VARIABLES,
         }
         if device == "cpu":  # ONNX Runtime and custom encoders look for a GPU themselves.
             environment["CUDA_VISIBLE_DEVICES"] = ""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.monitoring import SAMPLE, SAMPLES_MAX, Contents
+from ...protocol.monitoring import SAMPLES_MAX, Contents
 from ...protocol.probes import PROBE_DIGESTS
 from ..tiers.tier import to_words
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 # Encoders share this many samples, so that a report stays small, but each gets at least `SAMPLES_MIN`.
 SAMPLES_PER_REPORT, SAMPLES_MIN = 4 * SAMPLES_MAX, 64
+SAMPLE = np.dtype([("hash", "<u8"), ("size", "<u4")])
 _HASH_MAX = np.uint64(2**64 - 1)
 
 

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from edgecache.node.monitoring.census import SAMPLES_MIN, Census, count_distinct
+from edgecache.node.monitoring.census import SAMPLE, SAMPLES_MIN, Census, count_distinct
 from edgecache.node.tiers.tier import group_by_encoder
-from edgecache.protocol.monitoring import SAMPLE, SAMPLES_MAX, Contents, decode_encoder_report
+from edgecache.protocol.monitoring import SAMPLE_BYTES, SAMPLES_MAX, Contents, decode_encoder_report
 from edgecache.protocol.probes import PROBE_DIGESTS
 
 ENCODER = bytes(range(32))
@@ -57,7 +57,7 @@ def test_test_patterns_of_streams_are_not_counted():
 def test_many_encoders_share_the_samples():
     keys = [image.to_bytes(32, "big") + bytes([encoder]) * 32 for encoder in range(100) for image in range(70)]
     found = {(each.entries, len(each.sample)) for each in count(keys, [1] * len(keys)).values()}
-    assert found == {(70, SAMPLES_MIN * SAMPLE.itemsize)}
+    assert found == {(70, SAMPLES_MIN * SAMPLE_BYTES)}
 
 
 @pytest.mark.parametrize("sample", [b"", b"12345", bytes(24)])
