@@ -43,6 +43,15 @@ def test_systemd_unit_uses_valid_settings() -> None:
     assert config.load(*DEPLOYMENTS["service"]).data_dir == Path("/var/lib", *read_words(UNIT, "StateDirectory="))
 
 
+def test_stop_signals_only_the_node_and_gives_it_the_same_time_everywhere() -> None:
+    assert read_words(UNIT, "KillMode=") == ["mixed"]
+    (timeout_s,) = read_words(UNIT, "TimeoutStopSec=")
+    assert POD["terminationGracePeriodSeconds"] == int(timeout_s)
+    commands = re.findall(r"^podman run .*", (ROOT / "docs/running.md").read_text(), re.M)
+    assert commands
+    assert all(f" --stop-timeout {timeout_s} " in command for command in commands)
+
+
 def test_service_shares_new_files_with_their_group_but_not_its_data_directory() -> None:
     assert (read_words(UNIT, "UMask="), read_words(UNIT, "StateDirectoryMode=")) == (["0007"], ["0700"])
 
