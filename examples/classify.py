@@ -15,12 +15,10 @@ from pathlib import Path
 
 import edgecache
 import numpy as np
+from edgecache.common.escaping import escape_controls
 from edgecache.encoder.naming import derive_name
-from edgecache.encoder.native.checkpoint import find_own_files, read_config
-from edgecache.encoder.native.tensor_file import index_tensors
+from edgecache.encoder.native.checkpoint import read_config, read_layout
 from edgecache.encoder.spec import Kind, Spec
-
-TOWERS = ("vit.", "deit.", "vision_model.", "dinov2.", "dinov2_with_registers.")
 
 
 def choose_pooling(config):
@@ -39,23 +37,44 @@ def choose_pooling(config):
         case ["Dinov2WithRegistersForImageClassification"]:
             first_patch = 1 + config.get("num_register_tokens", 4)
         case other:
-            raise ValueError(f"unknown head {other}: expected a standard classifier, or add yours to choose_pooling")
+            raise ValueError(f"unknown head {other}: correct architectures in config.json, or edit choose_pooling")
     return {"classifier": lambda tokens: np.concatenate([tokens[0], tokens[first_patch:].mean(axis=0)])}
+
+
+def read_head(directory, layers):
+    """Return the weights of `layers`. Any other tensor outside the tower might change the labels, so it is an error."""
+    layout = read_layout(directory)
+    expected = [f"{layer}.{part}" for layer in layers for part in ("bias", "weight")]
+    head = {name: layout.beside[name] for name in expected if name in layout.beside}
+    applied = set(head.values())
+    if any(name.startswith("embeddings.") for name in layout.inside):  # The directory may have only a head.
+        applied.update(layout.inside.values())
+    others = sorted(name for tensor, name in layout.stored_names.items() if tensor not in applied)
+    if len(head) < len(expected):
+        raise ValueError(f"unknown head with the tensors {others[:6]}: expected {expected}, or edit choose_pooling")
+    if others:
+        raise ValueError(
+            f"unknown head with the extra tensors {others[:6]}: apply them in compute_logits or, "
+            "if the labels do not depend on them, call save_pretrained on the classifier alone"
+        )
+    return {name: tensor.read() for name, tensor in head.items()}
+
+
+def read_labels(config, count):
+    """Return a printable label for each of the head's `count` outputs."""
+    keys = [str(index) for index in range(count)]
+    labels = config.get("id2label") or {key: f"LABEL_{key}" for key in keys}
+    if not isinstance(labels, dict) or labels.keys() != set(keys):
+        raise ValueError(f"the head has {count} outputs: give id2label in config.json the keys 0 to {count - 1} only")
+    return [escape_controls(str(labels[key])) for key in keys]
 
 
 class Head:
     def __init__(self, directory):
         self.config = read_config(directory)
         self.pooling = choose_pooling(self.config)
-        self.weights = {}
-        for file in find_own_files(directory):
-            for name, tensor in index_tensors(file).items():  # Unlike safetensors.numpy, this reads bfloat16.
-                if not name.startswith(TOWERS):
-                    self.weights[name] = tensor.read()
-        expected = sorted(f"{layer}.{part}" for layer in self.pooling for part in ("bias", "weight"))
-        if sorted(self.weights) != expected:
-            found = sorted(self.weights)[:6]
-            raise ValueError(f"unknown head with the tensors {found}: expected {expected}, or edit choose_pooling")
+        self.weights = read_head(directory, self.pooling)
+        self.labels = read_labels(self.config, self.weights[f"{min(self.pooling)}.bias"].size)
 
     def compute_logits(self, tokens):
         if len(tokens) == 1:
@@ -75,8 +94,7 @@ class Head:
             raise ValueError("the head predicts numbers instead of labels: print compute_logits")
         else:
             chosen = [logits.argmax()]
-        labels = self.config.get("id2label", {})
-        return "; ".join(labels.get(str(index), f"LABEL_{index}") for index in chosen)
+        return "; ".join(self.labels[index] for index in chosen)
 
 
 def fetch_tokens(cache, image, encoder):
@@ -105,7 +123,7 @@ def main():
     try:
         head = Head(arguments.directory)
     except (edgecache.EdgeCacheError, OSError, ValueError) as error:
-        sys.exit(f"{arguments.directory}: {error}")
+        sys.exit(escape_controls(f"{arguments.directory}: {error}"))
     # The cluster's default encoder may be another model, whose features would silently give wrong labels.
     encoder = arguments.encoder or derive_name(Spec(Kind.INT8, str(arguments.directory)))
     status = 0

@@ -12,6 +12,7 @@ import torch
 from edgecache import SyncClient
 from edgecache.encoder.load import load
 from PIL import Image
+from safetensors.torch import load_file, save_file
 
 from tests import forks
 from tests.encoder.models.helpers import SQUARE, TEXT, VISION, transformers, update_config
@@ -46,6 +47,21 @@ def save(directory, architecture=CLASSIFIERS[0]):
     return model.float()(**processor(IMAGE, return_tensors="pt")).logits[0].numpy()
 
 
+def take_tensors(directory):
+    """Return the saved tensors, and delete their files."""
+    tensors = {}
+    for file in directory.glob("*.safetensors"):
+        tensors |= {name: tensor.clone() for name, tensor in load_file(file).items()}
+        file.unlink()
+    (directory / "model.safetensors.index.json").unlink()
+    return tensors
+
+
+def save_wrapped(directory, tensors, prefix, extra_names=()):
+    wrapped = {prefix + name: tensor for name, tensor in tensors.items()}
+    save_file(wrapped | {name: torch.ones(5) for name in extra_names}, directory / "model.safetensors")
+
+
 @pytest.mark.parametrize("architecture", CLASSIFIERS)
 def test_logits_match_transformers(architecture, tmp_path):
     expected = save(tmp_path, architecture)
@@ -53,6 +69,49 @@ def test_logits_match_transformers(architecture, tmp_path):
     head = Head(tmp_path)
     np.testing.assert_allclose(head.compute_logits(tokens), expected, atol=0.005)
     assert head.classify(tokens) == LABELS[expected.argmax()]
+
+    tensors = take_tensors(tmp_path)
+    for prefix in ("_orig_mod.", "model.", "model._orig_mod."):  # torch.compile, Lightning and both
+        save_wrapped(tmp_path, tensors, prefix)
+        np.testing.assert_array_equal(Head(tmp_path).compute_logits(tokens), head.compute_logits(tokens))
+
+
+@pytest.mark.parametrize(
+    ("prefix", "extra"),
+    [
+        ("model.", "calibration.weight"),
+        ("model.", "classifier.weight"),
+        ("model.", "model.temperature"),
+        ("_orig_mod.model.", "_orig_mod.calibration.weight"),
+        ("", "calibration.weight"),
+    ],
+)
+def test_layer_after_the_classifier_is_refused(prefix, extra, tmp_path):
+    save(tmp_path)
+    save_wrapped(tmp_path, take_tensors(tmp_path), prefix, [extra])
+    with pytest.raises(ValueError, match=rf"extra tensors \['{extra}'\]"):
+        Head(tmp_path)
+
+
+def test_head_needs_no_tower_and_is_not_mistaken_for_one(tmp_path):
+    save(tmp_path)
+    expected = Head(tmp_path).classify(TOKENS)
+    head = {name: tensor for name, tensor in take_tensors(tmp_path).items() if name.startswith("classifier.")}
+    save_wrapped(tmp_path, head, "")
+    assert Head(tmp_path).classify(TOKENS) == expected
+    save_wrapped(tmp_path, head, "", ["layernorm.weight"])
+    with pytest.raises(ValueError, match="extra tensors"):
+        Head(tmp_path)
+
+
+def test_any_label_is_printable(tmp_path):
+    save(tmp_path)
+    index = Head(tmp_path).compute_logits(TOKENS).argmax()
+    for label, expected in (4011, "4011"), ("a\x1b[2J\nb", r"a\x1b[2J\x0ab"):
+        update_config(tmp_path, "config.json", id2label=dict.fromkeys(LABELS, label))
+        assert Head(tmp_path).classify(TOKENS) == expected
+    update_config(tmp_path, "config.json", id2label=None)
+    assert Head(tmp_path).classify(TOKENS) == f"LABEL_{index}"
 
 
 def test_multi_label_head_gives_every_likely_label(tmp_path):
@@ -70,6 +129,10 @@ def test_multi_label_head_gives_every_likely_label(tmp_path):
         ({}, TOKENS[:, :8], "another model"),
         ({"architectures": ["ShelfModel"]}, TOKENS, "unknown head .*ShelfModel"),
         ({"architectures": CLASSIFIERS[-1:]}, TOKENS, "unknown head with the tensors"),
+        ({"id2label": dict(enumerate("abcdef"))}, TOKENS, "5 outputs.*id2label"),
+        ({"id2label": dict(enumerate("ab"))}, TOKENS, "5 outputs.*id2label"),
+        ({"id2label": dict(enumerate("abcde", start=1))}, TOKENS, "keys 0 to 4"),
+        ({"id2label": list("abcde")}, TOKENS, "keys 0 to 4"),
         ({"problem_type": "regression"}, TOKENS, "numbers instead of labels"),
     ],
 )
