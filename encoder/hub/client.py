@@ -47,7 +47,7 @@ def resolve_commit(repository: str, revision: str | None) -> str:
 
 def list_files(repository: str, commit: str) -> list[HubFile]:
     """Return the files in the repository's top directory. Raises `TransferFailed`."""
-    url, entries = f"{constants.ENDPOINT}/api/models/{repository}/tree/{commit}", []
+    url, entries = _make_tree_url(repository, commit), []
     for _ in range(LISTING_PAGES_MAX):
         page, url = call_with_retries(partial(_request_page, url))
         entries += page
@@ -60,6 +60,15 @@ def list_files(repository: str, commit: str) -> list[HubFile]:
         for entry in entries
         if entry.type == "file" and not re.search(r"[/\\]", entry.path)
     ]
+
+
+def list_nested_names(repository: str, commit: str) -> list[str]:
+    """Return the paths of files in subdirectories, for an error message. The list may be incomplete or empty."""
+    try:
+        entries, _ = _request_page(f"{_make_tree_url(repository, commit)}?recursive=true")
+    except TransferFailed:
+        return []
+    return [entry.path for entry in entries if entry.type == "file" and "/" in entry.path]
 
 
 def download(repository: str, commit: str, file: HubFile, output: FileIO, report: Callable[[int], None]) -> None:
@@ -89,6 +98,10 @@ def _request_commit(repository: str, revision: str | None) -> str:
         return HfApi().model_info(repository, revision=revision, timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT).sha or ""
     except Exception as error:
         raise explain_failure(error) from error
+
+
+def _make_tree_url(repository: str, commit: str) -> str:
+    return f"{constants.ENDPOINT}/api/models/{repository}/tree/{commit}"
 
 
 def _request_page(url: str) -> tuple[list[_Entry], str]:

@@ -50,7 +50,8 @@ def serving(root: Path, link: Link | None = None) -> Iterator[str]:
             commit = json.loads((model / "refs.json").read_text()).get(revision or "main", revision)
             if not (model / commit).is_dir():
                 return self.respond(404, b"{}", {"X-Error-Code": "RevisionNotFound"})
-            files = {path.name: path.read_bytes() for path in sorted((model / commit).iterdir())}
+            paths = sorted(filter(Path.is_file, (model / commit).rglob("*")))
+            files = {path.relative_to(model / commit).as_posix(): path.read_bytes() for path in paths}
             if kind == "resolve":
                 if (content := files.get(file[0])) is None:
                     return self.respond(404, b"{}", {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit})
@@ -64,6 +65,7 @@ def serving(root: Path, link: Link | None = None) -> Iterator[str]:
                     {"type": "file", "path": name, "size": len(content), "oid": blob_id(content)}
                     | ({"lfs": describe_large_file(content)} if name.endswith(".safetensors") else {})
                     for name, content in files.items()
+                    if "/" not in name or "recursive=true" in self.path
                 ]
                 return self.respond(200, json.dumps(entries).encode(), {})
             model_info = {"id": f"{org}/{name}", "sha": commit, "siblings": [{"rfilename": name} for name in files]}

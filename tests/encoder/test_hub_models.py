@@ -111,6 +111,47 @@ def test_error_names_missing_hub_model(source: str, message: str) -> None:
         huggingface.load(source)
 
 
+@pytest.mark.parametrize("kind", ["hf", "int8"])
+@pytest.mark.parametrize("names", [["0_CLIPModel"], ["checkpoint-500", "checkpoint-900"]])
+def test_models_in_subdirectories_are_named_but_not_chosen(kind, names, vit, tmp_path):
+    for name in names:
+        shutil.copytree(vit, tmp_path / name)
+    (tmp_path / "runs").mkdir()
+    (tmp_path / "training_args.bin").touch()
+    with pytest.raises(InvalidValue, match=rf"only in subdirectories \({', '.join(names)}\): pass the path"):
+        load(f"{kind}:{tmp_path}")
+
+
+def test_pickle_in_a_subdirectory_is_named(tmp_path):
+    (tmp_path / "0_CLIPModel").mkdir()
+    (tmp_path / "0_CLIPModel/pytorch_model.bin").touch()
+    with pytest.raises(InvalidValue, match=r"has 0_CLIPModel/pytorch_model\.bin, expected safetensors"):
+        load(f"int8:{tmp_path}")
+
+
+def test_broken_link_is_reported_before_a_subdirectory(vit, tmp_path):
+    shutil.copytree(vit, tmp_path / "checkpoint-500")
+    (tmp_path / "model.safetensors").symlink_to("missing")
+    with pytest.raises(InvalidValue, match=r"broken link in place of model\.safetensors"):
+        load(f"int8:{tmp_path}")
+
+
+@pytest.mark.usefixtures("online")
+def test_subdirectory_on_the_hub_is_named(vit, hub):
+    shutil.copytree(vit, hub / "org/nested" / OLD / "0_CLIPModel")
+    (hub / "org/nested" / OLD / "modules.json").write_text("[]")
+    (hub / "org/nested/refs.json").write_text(json.dumps({"main": OLD}))
+    with pytest.raises(InvalidValue, match=r"subdirectories \(0_CLIPModel\): run hf download org/nested --local-dir"):
+        huggingface.load("org/nested")
+
+
+def test_subdirectory_in_the_cache_is_named(vit, cache, tmp_path):
+    shutil.copytree(vit, tmp_path / "nested/0_CLIPModel")
+    add_to_cache(cache, tmp_path / "nested", OLD)
+    with pytest.raises(InvalidValue, match=r"subdirectories \(0_CLIPModel\)"):
+        huggingface.load("org/vit")
+
+
 @pytest.mark.usefixtures("online")
 @pytest.mark.parametrize("config", [{"model_type": "vivit"}, {"architecture": "vivit"}])  # The second is timm's format.
 def test_unsupported_model_is_rejected_before_weight_download(config: dict[str, str], hub: Path, cache: Path) -> None:
