@@ -71,7 +71,7 @@ class OptionalTokenizer:
                 raise
             raise UnsupportedImage(
                 f"cannot tokenize the text ({_describe(error)}). If other texts fail too, check the model's "
-                f"{TOKENIZER}, or run {_reinstall_command()} and restart the node."
+                f"{self._find_vocabulary()}, or run {_reinstall_command()} and restart the node."
             ) from error
 
     def _load(self) -> TextTokenizer | None:
@@ -87,11 +87,14 @@ class OptionalTokenizer:
                 # This is normal without the text extra, so it is not logged.
                 self._failure = f"text needs the {error.name} package: {install_command('text')} and restart the node"
             else:
-                self._failure = f"text is disabled: {_explain_load_failure(error)}"
+                self._failure = f"text is disabled: {_explain_load_failure(error, self._find_vocabulary())}"
                 _log.warning("%s", self._failure)
             return None
         release_free_memory()
         return self._tokenizer
+
+    def _find_vocabulary(self) -> str:
+        return list_tokenizer_files(self._directory, self._family)[0].name
 
     def _is_slow_to_load(self) -> bool:
         with suppress(OSError):
@@ -232,14 +235,15 @@ def _describe(error: BaseException) -> str:
     return str(error) if isinstance(error, InvalidValue) else f"{type(error).__name__}: {error}"
 
 
-def _explain_load_failure(error: BaseException) -> str:
+def _explain_load_failure(error: BaseException, vocabulary: str) -> str:
     if isinstance(error, InvalidValue):
         return (
-            f"{str(error).rstrip('.')}. Restore the model's {TOKENIZER} and {TOKENIZER_CONFIG}, "
+            f"{str(error).rstrip('.')}. Restore the model's {vocabulary} and {TOKENIZER_CONFIG}, "
             "or copy those of its base model, and restart the node."
         )
+    package = "sentencepiece" if vocabulary == SPIECE else "tokenizers"
     return (
-        f"the tokenizers package failed ({_describe(error)}). Check the model's {TOKENIZER}, "
+        f"the {package} package failed ({_describe(error)}). Check the model's {vocabulary}, "
         f"or run {_reinstall_command()} and restart the node."
     )
 

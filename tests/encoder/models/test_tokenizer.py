@@ -150,6 +150,14 @@ def test_unusable_file_is_reported(tmp_path, name, damage):
     assert "Restore the model's tokenizer.json" in rejection(tmp_path)
 
 
+def test_damaged_sentencepiece_file_is_named(tmp_path):
+    write_files(tmp_path, tokenizer_class="SiglipTokenizer")
+    (tmp_path / "tokenizer.json").rename(tmp_path / "spiece.model")
+    message = rejection(tmp_path)
+    assert "Restore the model's spiece.model and tokenizer_config.json" in message
+    assert "tokenizer.json" not in message
+
+
 def test_rust_panic_is_reported(tmp_path):
     write_files(tmp_path, SPECIFICATION | {"normalizer": {"type": "Precompiled", "precompiled_charsmap": "AA=="}})
     assert "text is disabled" in rejection(tmp_path)
