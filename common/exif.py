@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from PIL.Image import Transpose
+from PIL.Image import Image, Transpose
 
 EXIF_PREFIX = b"Exif\0\0"
 ORIENTATION_TAG = 0x0112
@@ -39,6 +39,19 @@ class Entry(NamedTuple):
     field_type: int
     values: int
     first_short: int
+
+
+def find_transpose(image: Image) -> Transpose | None:
+    """Return the operation that turns a decoded file upright, or None if it is upright."""
+    if image.format in AUTO_ORIENTED_FORMATS:
+        return None
+    try:
+        orientation = image.getexif().get(ORIENTATION_TAG)
+    except Exception:  # An unrelated tag is malformed.
+        orientation = None
+    if orientation is None:
+        orientation = read_orientation(image.info.get("exif"))
+    return None if orientation is None else TRANSPOSE_BY_ORIENTATION.get(orientation)
 
 
 def read_orientation(exif: object) -> int | None:

@@ -1,12 +1,10 @@
-"""Reads EXIF orientation, tolerating malformed metadata."""
+"""Applies EXIF orientations to images and their sizes."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from PIL.Image import Image, Transpose
-
-from ...common.exif import AUTO_ORIENTED_FORMATS, ORIENTATION_TAG, TRANSPOSE_BY_ORIENTATION, read_orientation
 
 
 class Orientation(NamedTuple):
@@ -35,16 +33,3 @@ def turn_upright(image: Image, transpose: Transpose | None) -> Image:
 
 def get_upright_size(image: Image, transpose: Transpose | None) -> tuple[int, int]:
     return (image.height, image.width) if ORIENTATIONS[transpose].swaps_axes else image.size
-
-
-def find_transpose(image: Image) -> Transpose | None:
-    """Return the operation that turns a decoded file upright, or None if it is upright."""
-    if image.format in AUTO_ORIENTED_FORMATS:
-        return None
-    try:
-        orientation = image.getexif().get(ORIENTATION_TAG)
-    except Exception:  # An unrelated tag is malformed.
-        orientation = None
-    if orientation is None:
-        orientation = read_orientation(image.info.get("exif"))
-    return None if orientation is None else TRANSPOSE_BY_ORIENTATION.get(orientation)
