@@ -42,7 +42,6 @@ class LogDevices:
     def __init__(self) -> None:
         self._writers: dict[tuple[int, str], dict[str, _Writer]] = {}
         self._count = 0
-        self.has_ids = False
 
     def record(self, site: int, name: str, node_id: str, time: float, part: int) -> int:
         """Record a row, and return the number of its writer. `part` says which of the concatenated logs has the row.
@@ -59,7 +58,6 @@ class LogDevices:
                 )
             writers[node_id] = _Writer(self._count, node_id, time, time)
             self._count += 1
-            self.has_ids |= bool(node_id)
         writer = writers[node_id]
         writer.first_time = min(writer.first_time, time)
         writer.last_time = max(writer.last_time, time)

@@ -42,7 +42,7 @@ from .machines.models import get_model
 from .machines.network import Host
 from .machines.process_memory import freeze_heap, reduce_gc_frequency, use_mmap_for_buffers
 from .presence import PresenceTracker
-from .record import Meter, Outcome, RunRecord, find_warmup_s
+from .record import Meter, Outcome, RunRecord, count_warmup
 from .replay import load_requests
 from .scenario import Scenario
 from .workloads.requests import HOUR_S, Requests
@@ -203,7 +203,7 @@ class World:
         loop = asyncio.get_running_loop()
         times = self._requests.times.tolist()
         in_flight: TaskSet[None] = TaskSet()
-        first_warm = int(np.searchsorted(self._requests.times, find_warmup_s(self._requests.times)))
+        first_warm = count_warmup(self._requests)
         for index, at in enumerate(times):
             wait_s = self._started_at + at - loop.time()
             if wait_s > 0:

@@ -113,7 +113,7 @@ def plan(
 ) -> Plan:
     """Find the cheapest configuration whose p95 latency is at most `p95_ms` for every seed.
 
-    The first quarter of each run is warmup. More memory never hurts, so the minimum for each combination of replicas
+    Latency during warmup does not count. More memory never hurts, so the minimum for each combination of replicas
     and uplink is found by bisection. A combination is dropped as soon as it needs as much memory as the best so far.
     The number of runs is not known in advance, so `progress` assumes a single bisection.
     """

@@ -114,10 +114,8 @@ def read_log(path: Path, image_key: str = "auto", *, image_urls: str = "", with_
         ids=np.array(ids, np.int64),
         sites=np.array(site_ids, np.int64)[order] if len(sites) > 1 else None,
         site_names=site_names,
-        has_node_ids=writers.has_ids,
         addresses=devices.names if reader.has_addresses else (),
         urls=urls,
-        is_web_log=bool(reader.url),
         caveat=reader.caveat,
     )
 

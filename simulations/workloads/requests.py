@@ -50,12 +50,10 @@ class Requests:
     """Whether the library has each image, or None if there is no library."""
     library_images: int = 0
     """The size of the library, including images that nobody requests."""
-    has_node_ids: bool = False
     addresses: Sequence[str] = ()
     """The clients in a web server's log, before any are merged. Other workloads have none."""
     urls: NDArray[np.int64] | None = None
     """The ID of each URL in a web server's log and the first image that it served, with the shape (URLs, 2)."""
-    is_web_log: bool = False
     caveat: str = ""
     """A warning that these may not be the log's images, which belongs beside the verdict."""
 
