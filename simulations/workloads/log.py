@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
+from ...common.text_files import normalize_whitespace
 from ...protocol.errors import InvalidValue
 from ...protocol.function_encoders import is_calls_version
 from ...protocol.keys import DIGEST_BYTES
@@ -61,7 +62,7 @@ def read_log(path: Path, image_key: str = "auto", *, image_urls: str = "", with_
             site = sites.setdefault(normalize_site(site_name), len(sites))
             if site == len(site_names):
                 site_names.append(site_name.strip())
-            writer = writers.record(site, device.strip(), node_id.strip(), time, table.part)
+            writer = writers.record(site, _normalize_device(device), node_id.strip(), time, table.part)
             key = content = parse_digest(digest, table.header_names[2])
             if encoder_number := encoders.record(encoder, version):
                 key = sha256(b"%s%d" % (key, encoder_number)).digest()
@@ -123,6 +124,13 @@ def read_log(path: Path, image_key: str = "auto", *, image_urls: str = "", with_
 def normalize_site(name: str) -> str:
     """Return the form in which site names are compared. People type them, so case and spaces vary."""
     return "".join(name.casefold().split())
+
+
+def _normalize_device(name: str) -> str:
+    """Return a device's name without the invisible differences that pasting it into a spreadsheet can add."""
+    if name.isascii():  # This runs for every row.
+        return name.strip()
+    return normalize_whitespace(name).strip()
 
 
 def image_id(digest: bytes) -> int:

@@ -44,3 +44,12 @@ def test_rows_are_assigned_to_devices(tmp_path, words, expected):
 def test_ids_of_one_name_are_bounded(tmp_path):
     with pytest.raises(InvalidValue, match="line 4097: device 'pi' has more than 4,096 node IDs"):
         read(tmp_path, " ".join(f"1,{n}" for n in range(IDS_PER_NAME_MAX + 1)))
+
+
+def test_invisible_differences_in_a_name_make_no_new_device(tmp_path):
+    names = "till 1", "till\u00a01", "\u200btill\u202f1 ", "till 2"
+    rows = [f"{time},{name},a.jpg\n" for time, name in enumerate(names)]
+    (tmp_path / "log.csv").write_text("time,device,image\n" + "".join(rows), encoding="utf-8")
+    log = read_log(tmp_path / "log.csv")
+    assert log.device_names == ["till 1", "till 2"]
+    assert log.devices.tolist() == [0, 0, 0, 1]
