@@ -2,7 +2,7 @@
 
 A page's commands run in one shell and its Python in one process, both in a folder with the images that they name. Two
 nodes run: `kiosk-1`, which runs `dinov2-small` and replaces 127.0.0.1:7440 in the pages, and its peer `kiosk-2`. The
-README's Python gets neither a node nor any predefined names.
+example of the private node also runs with neither a node nor any predefined names.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def test_documented_commands_run(page: Path, running: Running, folder: Path) -> 
         pytest.fail("\n\n".join(failures), pytrace=False)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES[1:] if CODE[page]], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [page for page in PAGES if CODE[page]], ids=lambda page: page.stem)
 def test_documented_python_runs(page: Path, running: Running, folder: Path) -> None:
     blocks = [(block.line, block.text.replace(URL, running.url)) for block in CODE[page]]
     (folder / "blocks.json").write_text(json.dumps({"name": page.name, "given": PRELUDE, "blocks": blocks}))
@@ -203,8 +203,8 @@ def test_documented_python_runs(page: Path, running: Running, folder: Path) -> N
             pytest.fail(f"{page.name}:{block.line} prints\n{printed}\nand not the block below it", pytrace=False)
 
 
-def test_readme_example_runs_as_pasted_without_a_node() -> None:
-    example = CODE[ROOT / "README.md"][0]
+def test_private_node_example_runs_as_pasted_without_a_node() -> None:
+    example = CODE[ROOT / "docs/functions.md"][-1]
     with tempfile.TemporaryDirectory() as home:  # pytest's paths are too long for a Unix socket.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EDGECACHE_", "XDG_"))}
         command = [sys.executable, "-c", _NO_OTHER_NODES + example.text]

@@ -41,8 +41,8 @@ def guide(page, start):
     return commands.pop()
 
 
-def readme_example():
-    return (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
+def private_node_example():
+    return (ROOT / "docs/functions.md").read_text().split("```python\n")[-1].partition("```")[0]
 
 
 class Device:

@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from tests.system.nodes import until
-from tests.system.scenarios.devices import finish, guide, models_in, read_lines, readme_example
+from tests.system.scenarios.devices import finish, guide, models_in, private_node_example, read_lines
 from tests.system.scenarios.models import FACES, PRODUCTS, SECONDS_VARIABLE
 
 from .helpers import node_with, start_fleet
@@ -170,7 +170,7 @@ def test_laptop_without_the_key(site):
     laptop = site.add("laptop")
     done = laptop.run(f"edgecache put docs/photos/coffee.jpg --url {server.address}")
     assert (done.returncode, "--cluster-key FILE" in done.stderr, "Authorization" in done.stderr) == (1, True, False)
-    laptop.write("example.py", readme_example())
+    laptop.write("example.py", private_node_example())
     done = laptop.succeed("python example.py")
     assert (done.stdout.count("computing"), "cluster key" in done.stderr) == (1, True)
     assert laptop.succeed("python example.py").stdout.count("computing") == 0
