@@ -1,0 +1,155 @@
+"""Splits a large batch into pieces and chooses the holder of each, so that a slow holder delays it by one piece.
+
+A request stays with its holder unless another is ten times as fast (`hedging.py`). This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ..discovery.node_id import NodeId
+    from .peer_selector import PeerSelector
+
+PIECE_BYTES_MIN = 1024 * 1024
+PIECE_ROUND_TRIPS = 10  # Each piece costs a round trip, which thus adds at most a tenth to a batch.
+LAST_PIECE_FACTOR = 1.5  # A smaller remainder is not worth another round trip.
+SLOWDOWN_FACTOR = 2.0  # Smaller differences in speed may be noise.
+
+
+@dataclass(slots=True)
+class _Group:
+    """The waiting keys that the same peers list."""
+
+    replicas: list[NodeId]
+    others: list[NodeId]
+    keys: deque[bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class _Piece:
+    keys: list[tuple[_Group, bytes]]
+    requested_at: float
+    expected_s: float
+
+
+class Pieces:
+    """The pieces of one batch. Each holder has at most one in flight, and different holders send at the same time."""
+
+    def __init__(self, selector: PeerSelector, keys: Collection[bytes], now: Callable[[], float]) -> None:
+        self.unsplit: list[bytes] = []
+        """The keys that have no choice of holders."""
+        self.stalled: set[NodeId] = set()
+        """The holders whose open piece has been given to others."""
+        self.has_incomplete = False
+        """Whether a holder has left a part of its piece unsent."""
+        self._selector = selector
+        self._now = now
+        self._first_key = next(iter(keys))
+        self._open: dict[NodeId, _Piece] = {}
+        self._latest_entry_s: dict[NodeId, float] = {}  # The time per entry in each holder's last piece.
+        self._slowed: set[NodeId] = set()
+        groups: dict[tuple[tuple[NodeId, ...], ...], _Group] = {}
+        for key in keys:
+            listing = selector.peers.reported_holders(key)
+            replicas = [node for node in selector.holders(key) if node in listing and selector.is_available(node)]
+            others = [node for node in selector.extra_holders(key) if node in listing]
+            if len(replicas) + len(others) > 1:
+                group = groups.setdefault((tuple(replicas), tuple(others)), _Group(replicas, others, deque()))
+                group.keys.append(key)
+            else:
+                self.unsplit.append(key)
+        self._groups = list(groups.values())
+
+    @property
+    def has_waiting_keys(self) -> bool:
+        return any(group.keys for group in self._groups)
+
+    @property
+    def is_advancing(self) -> bool:
+        """Whether a piece is in flight and has not stalled."""
+        return len(self._open) > len(self.stalled)
+
+    def list_alternatives(self) -> list[NodeId]:
+        """Return the holders that could take over an open piece: the idle ones, or else all."""
+        nodes = dict.fromkeys(node for group in self._groups for node in (*group.replicas, *group.others))
+        return [node for node in nodes if node not in self._open] or list(nodes)
+
+    def take(self, missing: Collection[bytes]) -> dict[NodeId, list[bytes]]:
+        """Rank the holders again, and return the next piece of each idle one that ranks first for `missing` keys."""
+        chosen: dict[NodeId, list[tuple[_Group, bytes]]] = {}
+        waiting = [group for group in self._groups if group.keys]
+        for group in waiting:
+            node = self._choose_holder(group, len(missing))
+            if node is None or node in self._open:
+                continue
+            count = self._count_entries(node)
+            if len(missing) <= LAST_PIECE_FACTOR * count:
+                count = len(missing)
+            while group.keys and len(chosen.get(node, ())) < count:
+                key = group.keys.popleft()
+                if key in missing:
+                    chosen.setdefault(node, []).append((group, key))
+        for node, keys in chosen.items():
+            self._open[node] = _Piece(keys, self._now(), self._estimate_s(node, len(keys)))
+        return {node: [key for _, key in keys] for node, keys in chosen.items()}
+
+    def record_end(self, node: NodeId, missing: Collection[bytes]) -> None:
+        """Record that the request for the piece of `node` has ended, after which the batch lacks the `missing` keys."""
+        piece = self._open.pop(node)
+        self.stalled.discard(node)
+        self.has_incomplete |= any(key in missing for _, key in piece.keys)
+        elapsed_s = self._now() - piece.requested_at
+        self._latest_entry_s[node] = elapsed_s / len(piece.keys)
+        if elapsed_s > SLOWDOWN_FACTOR * piece.expected_s:
+            self._slowed.add(node)
+
+    def record_stall(self) -> None:
+        """Offer the open pieces to other holders. A holder whose piece still arrives takes part again."""
+        for node, piece in self._open.items():
+            if node not in self.stalled:
+                self.stalled.add(node)
+                for group, key in reversed(piece.keys):
+                    group.keys.appendleft(key)
+
+    def _choose_holder(self, group: _Group, missing_count: int) -> NodeId | None:
+        """Return the holder for the next piece of `group`, or None if all have stalled."""
+        count = min(missing_count, max(map(self._count_entries, (*group.replicas, *group.others))))
+        ranked: list[NodeId] = []
+        for nodes in group.replicas, group.others:
+            usable = [node for node in nodes if node not in self.stalled and self._selector.is_available(node)]
+            ranked += self._selector.sort_by_cost(usable, self._first_key, count)
+        if not ranked:
+            return None
+        ranked.sort(key=lambda node: self._selector.costs.is_congested(self._now(), node, self._first_key))
+        first = ranked[0]
+        if first not in self._latest_entry_s:
+            return first
+        # The usual rank follows a moving average, which needs several pieces to show a slowdown, and which never shows
+        # that an unused holder has recovered. After a slowdown, such a holder therefore gets the benefit of the doubt.
+        margin = 1 / SLOWDOWN_FACTOR if first in self._slowed else SLOWDOWN_FACTOR
+
+        def predict_entry_s(node: NodeId) -> float:
+            if node not in self._latest_entry_s:
+                return margin * self._estimate_s(node, count) / count
+            return self._latest_entry_s[node] * (1.0 if node == first else max(margin, 1.0))
+
+        return min(ranked, key=predict_entry_s)
+
+    def _estimate_s(self, node: NodeId, entries: int) -> float:
+        """Return how long `node` would need for `entries`, behind those that other lookups have requested."""
+        costs = self._selector.costs
+        wait_s = costs.round_trip_s(node) + self._selector.backlog_s(node)
+        return wait_s + entries * costs.transfer_s(self._now(), node, self._first_key)
+
+    def _count_entries(self, node: NodeId) -> int:
+        """Return how many entries make a piece for `node`."""
+        costs = self._selector.costs
+        piece_bytes: float = PIECE_BYTES_MIN
+        if costs.has_bandwidth_sample(node):  # At the assumed bandwidth, a distant holder would get the whole batch.
+            piece_bytes = max(piece_bytes, PIECE_ROUND_TRIPS * costs.round_trip_s(node) * costs.bytes_per_s(node))
+        return math.ceil(piece_bytes / costs.entry_bytes(self._first_key))
