@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from ....protocol.messages import Purpose
 from .pacer import FIRST_PAUSE_MAX_S, REST_MAX_S, Pacer
 from .refusals import Refusals
-from .windows import read_window, split_indexed
+from .windows import ReadAhead, read_window, split_indexed
 
 if TYPE_CHECKING:
     from ....common.stats import Stats
@@ -109,6 +109,7 @@ class Copier:
         self._links: dict[NodeId, _Link] = {}
         self._selector = selector
         self._store = store
+        self._read_ahead = ReadAhead(store)
         self._stats = stats
         self._now = now
         self._offers = asyncio.Semaphore(OFFERS_MAX)
@@ -199,6 +200,7 @@ class Copier:
                     link.lets_next_start.set()
                     return False
                 started = self._now()
+                await self._read_ahead.load(waiting, link.pacer.window_bytes)
                 window = await read_window(waiting, partial(self._read, node), link.pacer.window_bytes)
                 nbytes = sum(payload.nbytes for payload in window)
                 if window:

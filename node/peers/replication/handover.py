@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from ....compat import aio
 from ....protocol.messages import Purpose
-from .windows import read_window, split_indexed
+from .windows import ReadAhead, read_window, split_indexed
 
 if TYPE_CHECKING:
     from ....protocol.payload import Payload
@@ -41,6 +41,7 @@ class Handover:
         self.accepted = 0
         """The number of entries that members have taken."""
         self._store = store
+        self._read_ahead = ReadAhead(store)
         self._ring = ring
         self._peers = peers
         self._deadline = deadline
@@ -125,6 +126,7 @@ class Handover:
         while waiting and node not in self._unusable[is_indexed]:
             async with slots:
                 window_bytes = min(bytes_max, self._window_bytes.get(node, FIRST_WINDOW_BYTES))
+                await self._read_ahead.load(waiting, window_bytes)
                 window = await read_window(waiting, self._read, window_bytes)
                 if not window:
                     break
