@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
+
+from .tasks import start_call
+
+_T = TypeVar("_T")
 
 _current: ContextVar[TransferProgress | None] = ContextVar("transfer_progress", default=None)
 
@@ -63,6 +67,19 @@ class TransferProgress:
                 if task.done() or until == deadline or self.last_at() <= silent_since:
                     return task.done()
                 silent_since = self.last_at()
+
+
+async def limit_silence(work: Awaitable[_T], silence_s: float) -> _T:
+    """Return the result of `work`, or cancel it and raise `TimeoutError` once nothing has moved for `silence_s`."""
+    progress = TransferProgress()
+    with progress.collect():
+        task = start_call(work)
+    try:
+        if not await progress.wait(task, silence_s):
+            raise TimeoutError
+        return task.result()
+    finally:
+        task.cancel()
 
 
 def report_progress() -> None:

@@ -103,6 +103,8 @@ class Transfer:
         self.deadline = deadline
         self.is_uploading = body_bytes > 0
         self.has_response = False
+        self.is_resolving = False
+        """Whether the request is waiting for the address of its node."""
         self._body_bytes = body_bytes
         self._traffic = traffic
         self._on_uploaded = on_uploaded
@@ -117,6 +119,12 @@ class Transfer:
     def heard_at(self) -> float:
         """When this transfer last advanced, or its node showed in another way that it is alive."""
         return max(self._advanced_at, self._traffic.heard_at(self.url))
+
+    def record_lookup(self, started_at: float, now: float) -> None:
+        """Note that the lookup of the node's name has ended. Only now can the node be silent."""
+        self.is_resolving = False
+        self._advanced_at = now
+        self.deadline.postpone(now - started_at)
 
     def record_connection(self, count_packets: Callable[[], int | None]) -> None:
         """Note a new connection. `count_packets` returns how many have crossed it, if the system tells."""

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import Context
-from ipaddress import ip_address
 from typing import Any
 from weakref import WeakMethod
 
@@ -52,25 +47,3 @@ class RecoveryProbe:
     async def _run(self) -> None:
         if (probe := self._probe()) is not None and not await probe():
             self.schedule()
-
-
-async def can_resolve(host: str) -> bool:
-    """Return whether `host` is an IP address or a name that currently resolves.
-
-    Looking up a device that is off can take many seconds. This uses a daemon thread, because the process would wait
-    at exit for the executor that aiohttp uses.
-    """
-    with suppress(ValueError):
-        ip_address(host)
-        return True
-    result: Future[bool] = Future()
-    result.set_running_or_notify_cancel()
-
-    def resolve() -> None:
-        try:
-            result.set_result(bool(socket.getaddrinfo(host, None)))
-        except OSError:
-            result.set_result(False)
-
-    threading.Thread(target=resolve, name="edgecache probe", daemon=True).start()
-    return await asyncio.wrap_future(result)

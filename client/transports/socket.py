@@ -574,7 +574,10 @@ class SocketTransport:
             with contextlib.suppress(OSError, RemoteProtocolError):
                 return await self._connect(self._address)
         self._address = last
-        return await self._connect(last)
+        link = await self._connect(last)
+        if not last[0].startswith("\0"):
+            self._address = link.address  # A thread that opens a blocking connection must not wait for a name server.
+        return link
 
     async def _connect(self, address: Address) -> PeerConnection:
         """Connect to `address` and verify that the expected node is listening there."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
 Address = tuple[str, int]
@@ -43,6 +43,9 @@ class DatagramSocket(Protocol):
 
 class Dialer(Protocol):
     """Opens outbound connections."""
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return the addresses of `host` that `connect` accepts. Raises `NameNotResolved` on failure."""
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
         """Connect to `address` and return the protocol instance. Raises `OSError` or `TimeoutError` on failure."""

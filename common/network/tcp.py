@@ -10,6 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import TypeVar
 
+from . import names
 from .base import Address
 from .sockets import bind_sockets, sockaddr_host
 
@@ -28,6 +29,9 @@ def connect_tcp(address: Address, timeout_s: float) -> socket.socket:
 
 class TcpNetwork:
     """Opens TCP connections and UDP sockets on the running event loop."""
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        return await names.resolver.resolve(host)
 
     async def connect(self, protocol_factory: Callable[[], _P], address: Address) -> _P:
         """Connect to `address` and return the protocol instance. Raises `OSError` on failure."""

@@ -59,6 +59,9 @@ class _NoNetwork:
 
     address: Address = _NO_ADDRESS
 
+    async def resolve(self, host: str) -> tuple[str]:
+        return (host,)
+
     async def connect(self, protocol_factory: object, address: Address) -> NoReturn:
         raise ConnectionRefusedError("a private node joins no cluster")
 

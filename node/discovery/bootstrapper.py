@@ -9,14 +9,13 @@ import asyncio
 import contextlib
 import logging
 import random
-import socket
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ...common.discovery.candidates import PeerCandidate
 from ...common.network.base import KeyMismatch, format_address
-from ...common.network.sockets import sockaddr_host
+from ...common.network.names import NameNotResolved
 from ...common.tasks import spawn
 from ...compat import aio
 from .connection_pool import SMALL_FLEET_MAX
@@ -61,6 +60,8 @@ class _DialTarget:
     node: NodeId = ""
     last_error: str = ""
     """The reason for the last failed dial, or an empty string after a success."""
+    is_unresolved: bool = False
+    """Whether the last dial failed because the name did not resolve."""
     give_up_at: float = 0.0
     is_queued: bool = False
     timer: asyncio.TimerHandle | None = None
@@ -129,6 +130,10 @@ class PeerBootstrapper:
         for target in self._targets.values():
             target.wake.set()
 
+    def describe_unresolved_seeds(self) -> list[str]:
+        """Return the error of each seed whose name did not resolve at its last dial."""
+        return [target.last_error for target in self._targets.values() if target.is_seed and target.is_unresolved]
+
     def _start(self, target: _DialTarget) -> None:
         """Start dialing `target`, or drop it if it has joined in the meantime."""
         target.timer = None
@@ -169,8 +174,7 @@ class PeerBootstrapper:
         redial_s, target.give_up_at = REDIAL_INITIAL_S, loop.time() + GIVE_UP_AFTER_S
         try:
             while not self._is_closed and (target.is_seed or loop.time() < target.give_up_at):
-                async with self._take_turn(target):
-                    has_joined = self._check_joined(target) or await self._dial(target)
+                has_joined = self._check_joined(target) or await self._dial(target)
                 if has_joined and not target.is_seed:
                     return
                 if has_joined:
@@ -215,31 +219,47 @@ class PeerBootstrapper:
         return not target.is_seed and self._match_member(target.candidate)
 
     async def _dial(self, target: _DialTarget) -> bool:
-        """Dial `target` once, await `on_connected` for a new connection, and return whether the handshake worked."""
+        """Dial `target` once, await `on_connected` for a new connection, and return whether it has joined."""
         address = target.candidate.address
-        try:
-            connection, is_new = await self._connections.dial(address)
-        except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
-            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-            if not target.is_saved and reason != target.last_error:  # Log only when the reason changes.
-                _log.info("no node at %s: %s", format_address(address), reason)
-            target.last_error = reason
-            if isinstance(error, KeyMismatch) and self._membership.size == 1:  # Health reports only recent refusals.
-                target.give_up_at = asyncio.get_running_loop().time() + GIVE_UP_AFTER_S
+        try:  # A slow lookup must not hold a turn. The dial reuses its result.
+            hosts = await self._connections.resolve(address[0])
+        except NameNotResolved as error:
+            self._record_failure(target, error)
             return False
-        target.node, target.last_error = connection.hello.id, ""
-        if is_new:
-            await self._on_connected(connection)
-        elif target.node == self._membership.me and target.is_seed:
-            await self._dial_other_addresses(address, connection.address[0])
+        async with self._take_turn(target):
+            if self._check_joined(target):
+                return True
+            try:
+                connection, is_new = await self._connections.dial(address)
+            except (OSError, TimeoutError, ValueError) as error:
+                self._record_failure(target, error)
+                return False
+            target.node = connection.hello.id
+            target.last_error = ""
+            target.is_unresolved = False
+            if is_new:
+                await self._on_connected(connection)
+            elif target.node == self._membership.me and target.is_seed:
+                self._dial_other_addresses(hosts, address[1], connection.address[0])
         return True
 
-    async def _dial_other_addresses(self, seed: Address, own_host: str) -> None:
-        """Dial the other addresses of a seed name that resolved to this node, such as a multi-container service."""
-        with contextlib.suppress(OSError):
-            for *_, sockaddr in await asyncio.get_running_loop().getaddrinfo(*seed, type=socket.SOCK_STREAM):
-                if sockaddr_host(sockaddr) != own_host:
-                    self.add_candidate(PeerCandidate("", "", "", (sockaddr_host(sockaddr), seed[1])))
+    def _record_failure(self, target: _DialTarget, error: Exception) -> None:
+        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        is_unresolved = isinstance(error, NameNotResolved)
+        # Without a name service, timeouts alternate with the failure of the lookup that they have left running.
+        is_repeated = reason == target.last_error or (is_unresolved and target.is_unresolved)
+        if not (target.is_saved or is_repeated):
+            _log.info("no node at %s: %s", format_address(target.candidate.address), reason)
+        target.last_error = reason
+        target.is_unresolved = is_unresolved
+        if isinstance(error, KeyMismatch) and self._membership.size == 1:  # Health reports only recent refusals.
+            target.give_up_at = asyncio.get_running_loop().time() + GIVE_UP_AFTER_S
+
+    def _dial_other_addresses(self, hosts: Sequence[str], port: int, own_host: str) -> None:
+        """Dial the other `hosts` of a seed name that resolved to this node, such as a multi-container service."""
+        for host in hosts:
+            if host != own_host:
+                self.add_candidate(PeerCandidate("", "", "", (host, port)))
 
     async def close(self) -> None:
         """Cancel all dials and wait for them to finish."""

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from ...common.discovery.interfaces import is_loopback
 from ...common.network.peer_connection import dial
 from ...common.tasks import Job, TaskSet, race_staggered
-from ...compat import aio
 from ...protocol import messages
 from .connection_pool import DIAL_STAGGER_S, DIAL_TIMEOUT_S
 from .gossip import may_be_truncated
@@ -211,5 +210,4 @@ class InboundChecker:
         return False
 
     async def _open(self, hello: messages.Hello, address: Address, timeout_s: float) -> PeerConnection:
-        async with aio.timeout(timeout_s):
-            return await dial(self._network, hello, address)
+        return await dial(self._network, hello, address, timeout_s=timeout_s)

@@ -258,6 +258,14 @@ def check_lone_node(now: float, other_keys: Mapping[str, float], *, is_keyed_on_
     return make_issue("members", "This node is alone", cause, remedy)
 
 
+def check_seeds(errors: Sequence[str]) -> Issue | None:
+    """Return an issue for a node without members, given the `errors` of the seeds whose names did not resolve."""
+    if not errors:
+        return None
+    remedy = "Check the name in --seed and this device's name servers, or pass the seed's IP address instead."
+    return make_issue("members", "This node is alone", f"it cannot reach a seed: {'; '.join(errors)}", remedy)
+
+
 def describe_confinement() -> Issue:
     """Return the issue of a node that was asked to listen on the network, but has no cluster key."""
     cause = "it listens only on loopback instead of the requested address, because it has no cluster key"

@@ -31,7 +31,7 @@ from ..tiers.tiered_store import TieredStore
 from ..validity.versions.versions import Versions
 from . import status
 from .encoder_figures import EncoderReporter
-from .health import check_lone_node, check_lost_files, check_members, describe_confinement
+from .health import check_lone_node, check_lost_files, check_members, check_seeds, describe_confinement
 from .listen_health import check_listen_hosts
 from .monitor import Monitor
 from .room_advisor import RoomAdvisor
@@ -133,7 +133,8 @@ class NodeStatus:
             issues.append(describe_confinement())
         elif self.roster.membership.size == 1 and not settings.is_cloud:
             is_hidden = settings.is_secured and is_loopback(settings.peer_listen[0]) and not settings.has_chosen_address
-            issues.append(check_lone_node(self.now(), self.stats.other_keys, is_keyed_on_loopback=is_hidden))
+            lone = check_lone_node(self.now(), self.stats.other_keys, is_keyed_on_loopback=is_hidden)
+            issues.append(lone or check_seeds(self.roster.describe_unresolved_seeds()))
         return [issue for issue in issues if issue is not None]
 
     def _check_files(self) -> list[Issue]:

@@ -7,7 +7,6 @@ import gc
 import os
 import signal
 import sys
-import threading
 import weakref
 from types import SimpleNamespace
 from urllib.parse import urlsplit
@@ -23,7 +22,7 @@ from edgecache.client.transports.http import HttpTransport
 from edgecache.client.transports.socket import SocketTransport
 from edgecache.protocol.keys import digest_of
 
-from tests.spies import isolate
+from tests.name_service import NameService
 from tests.system.nodes import Nodes, until
 
 from .shared_node import ENCODER
@@ -200,18 +199,12 @@ async def test_abandoned_client_starts_no_task_that_a_closing_loop_would_destroy
 
 
 async def test_name_is_resolved_on_a_thread_that_does_not_delay_exit(monkeypatch):
-    lookups = []
-
-    def fail(host, port):
-        lookups.append((host, threading.current_thread().daemon))
-        raise OSError
-
-    monkeypatch.setattr(isolate(monkeypatch, recovery, "socket"), "getaddrinfo", fail)
+    service = NameService(monkeypatch)
     for url in ("http://camera.invalid", "http://127.0.0.1:1"):
         transport = HttpTransport(url, 1.0)
         assert not await transport.current_node._probe_own_node()
         await transport.close()
-    assert lookups == [("camera.invalid", True)]
+    assert service.lookups == [("camera.invalid", True)]
 
 
 @pytest.fixture

@@ -33,6 +33,7 @@ from ....common.extensions import SlowPath, diagnose_codec
 from ....common.network.base import format_address
 from ....common.network.cluster_key import ClusterKey
 from ....common.network.listen_advice import recommend_loopback
+from ....common.network.names import NameNotResolved
 from ....compat import aio
 from ....encoder.native.kernels import diagnose_kernels
 from ....protocol.api import ClusterInfo, NodeInfo, Readiness
@@ -55,6 +56,7 @@ DIAL_TIMEOUT_S = 1.0
 SLOW_DIAL_S = 0.05
 
 REFUSED = "refused"
+NO_ADDRESS = "no address"
 NEEDS_TOKEN = "the node requires the token of its cluster key"
 
 _LISTEN = "--listen 0.0.0.0:7440"
@@ -82,9 +84,9 @@ def _is_local_only(node: NodeInfo) -> bool:
 
 
 async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[ClusterKey] = ()) -> list[Check]:
-    """Check the node at `url` and the local network, taking at most 5 s. Faults are returned, never raised.
+    """Check the node at `url` and the local network, taking at most 5 s once a name in `url` has resolved.
 
-    A node on another machine requires the token of its cluster key to be among `tokens`.
+    Faults are returned, never raised. A node on another machine requires its cluster key's token among `tokens`.
 
     The network is probed from this machine, so run this on the node's device. Probes use only the interfaces that the
     node listens on, or every interface if there is no node.
@@ -102,8 +104,11 @@ async def run_checks(url: str, tokens: Sequence[str] = (), keys: Sequence[Cluste
         check_power_saving(list_interface_addresses()),
     )
     transport = "" if isinstance(cluster, str) else await detect_transport(url, msgspec.to_builtins(cluster))
-    readiness = await _get_json(url, "/readyz", Readiness, tokens, keys)
-    members = await _get_json(url, "/v1/members", MemberList, tokens, keys)
+    readiness: Readiness | str = ""
+    members: MemberList | str = ""
+    if not (isinstance(cluster, str) and cluster.startswith(NO_ADDRESS)):  # Each request would repeat the lookup.
+        readiness = await _get_json(url, "/readyz", Readiness, tokens, keys)
+        members = await _get_json(url, "/v1/members", MemberList, tokens, keys)
     own_id = cluster.node.id if isinstance(cluster, ClusterInfo) else ""
     others = [announcement for announcement in announcements if announcement.id != own_id]
     dials = await asyncio.gather(*(dial(announcement.address) for announcement in others))
@@ -176,6 +181,8 @@ async def _get_json(
         return msgspec.json.decode(response.body, type=schema)
     except aio.TIMEOUT_ERRORS:
         return f"no response within {HTTP_TIMEOUT_S:g} s"
+    except NameNotResolved as error:
+        return f"{NO_ADDRESS}: {error}"
     except (aiohttp.ClientError, OSError, ValueError, EdgeCacheError) as error:
         return describe_connection_error(error)
 
@@ -203,6 +210,8 @@ def check_node(url: str, cluster: ClusterInfo | str) -> Check:
         hint = "start edgecache-node on this device, or pass its --url"
         if cluster.startswith(NEEDS_TOKEN):
             hint = "pass --cluster-key FILE with the key that the node was started with"
+        elif cluster.startswith(NO_ADDRESS):
+            hint = "check the name and this device's name servers, or pass the node's IP address as --url"
         return Check(name, False, f"{url}: {cluster}", hint)
     return Check(name, True, f"{_sanitize(cluster.node.name)} at {url}, cluster {_sanitize(cluster.node.cluster)}")
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from ....common.network.circuit_breaker import BreakerState, CircuitBreaker
 from ....common.objectstore.base import ObjectStoreError, RequestRejected
 from ....common.tasks import Job, start_call
-from ....common.transfer_progress import TransferProgress
+from ....common.transfer_progress import TransferProgress, limit_silence
 from ....compat import aio
 from .backend import READ_TIMEOUT_S, LibraryLoading, Operation
 
@@ -109,8 +109,7 @@ class CloudLink:
                     await self._has_failed.wait()
                 elif self._now() >= self._probe_at and self.breaker.try_acquire(self._now()):
                     try:
-                        async with aio.timeout(SLOW_READ_S):
-                            await probe(self.operation)
+                        await limit_silence(probe(self.operation), SLOW_READ_S)
                     except Exception as error:
                         self.record_failure(error)
                     else:

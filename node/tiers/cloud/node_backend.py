@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ....common.network.peer_connection import dial
 from ....common.objectstore.base import ObjectStoreError
 from ....common.tasks import spawn, start_call
+from ....common.transfer_progress import TransferProgress, follow_progress
 from ....compat import aio
 from ....protocol import messages
 from ....protocol.errors import CorruptPayload, InvalidValue
@@ -32,13 +33,15 @@ if TYPE_CHECKING:
     from ....protocol.frames import Buffer
     from ....protocol.messages import Hello, Message
 
-# DNS resolution and the WAN round trips for TCP, TLS and Hello normally take a tenth of this.
+# The WAN round trips for TCP, TLS and Hello normally take a tenth of this.
 DIAL_TIMEOUT_S = 5.0
 # Time out before the tier does, so that a partial download is saved.
 GET_TIMEOUT_S = READ_TIMEOUT_S - DIAL_TIMEOUT_S
 # A router that has lost a connection's state drops its packets silently. Reconnect if nothing is received for this
 # long.
 IDLE_TIMEOUT_S = 5.0
+# Routers forget a connection after as little as four idle minutes, and the cloud node closes it only after ten.
+KEEPALIVE_IDLE_S = 60
 
 
 def cloud_cluster(cluster: str) -> str:
@@ -57,6 +60,7 @@ class NodeBackend:
         self._partials = partials
         self._connection: PeerConnection | None = None
         self._dial_task: asyncio.Task[PeerConnection] | None = None
+        self._dial_progress = TransferProgress()
         self._uploads = 0
 
     def is_known_present(self, key: bytes) -> bool:
@@ -226,18 +230,20 @@ class NodeBackend:
         if self._connection is not None and self._connection.protocol.is_open:
             return self._connection
         if self._dial_task is None:
-            self._dial_task = start_call(self._dial())
+            with self._dial_progress.collect():
+                self._dial_task = start_call(self._dial())
             self._dial_task.add_done_callback(self._on_dial_done)
-        return await aio.shield(self._dial_task)  # Other callers may be waiting for the same attempt.
+        with follow_progress(self._dial_progress.last_at):  # Other callers may be waiting for the same attempt.
+            return await aio.shield(self._dial_task)
 
     async def _dial(self) -> PeerConnection:
         """Connect to the cloud node. Raises `ObjectStoreError` on failure."""
         try:
-            async with aio.timeout(DIAL_TIMEOUT_S):
-                self._connection = await dial(self._network, self._hello, self._address)
-        except (OSError, TimeoutError, ValueError) as error:  # An invalid host name raises ValueError.
+            self._connection = await dial(self._network, self._hello, self._address, timeout_s=DIAL_TIMEOUT_S)
+        except (OSError, TimeoutError, ValueError) as error:
             reason = getattr(error, "strerror", None) or str(error) or "no response"
             raise ObjectStoreError(f"cannot connect to the cloud node at {self._host_port}: {reason}") from None
+        self._connection.protocol.enable_keepalive(KEEPALIVE_IDLE_S)
         return self._connection
 
     def _on_dial_done(self, task: asyncio.Task[PeerConnection]) -> None:

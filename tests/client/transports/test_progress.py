@@ -102,6 +102,9 @@ def slow_link(monkeypatch):
         link = SimpleNamespace(up=Direction(), down=Direction(), connect_s=0.0)
 
         class Connector(aiohttp.BaseConnector):
+            def __init__(self, limit, **_):
+                super().__init__(limit=limit)
+
             async def _create_connection(self, req, traces, timeout):
                 await aio.wait_for(asyncio.sleep(link.connect_s), timeout.sock_connect)
                 ours, theirs = self._factory(), runner.server()

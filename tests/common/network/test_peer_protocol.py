@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 
 import pytest
 from edgecache.common.network import peer_protocol
@@ -14,6 +16,8 @@ from edgecache.protocol.messages import Get, Put
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.spies import isolate
 
 from .helpers import LOOPS, MB, NewLoop, StubServer, dial_stub
 
@@ -212,3 +216,22 @@ def test_a_peer_that_reads_nothing_costs_bounded_memory(new_loop: NewLoop, monke
 
     with aio.Runner(loop_factory=new_loop) as runner:
         runner.run(scenario())
+
+
+@LOOPS
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the options of Linux")
+@pytest.mark.parametrize("has_options", [True, False])
+def test_keepalive_is_enabled_where_the_platform_has_it(new_loop: NewLoop, has_options, monkeypatch) -> None:
+    if not has_options:
+        del isolate(monkeypatch, peer_protocol, "socket").TCP_KEEPIDLE
+
+    async def run() -> None:
+        connection = await dial_stub(TcpNetwork(), await StubServer().start(TcpNetwork(), ("127.0.0.1", 0)))
+        connection.protocol.enable_keepalive(61)
+        sock = connection.protocol._transport.get_extra_info("socket")
+        assert bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)) == has_options
+        assert (sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 61) == has_options
+        connection.protocol.close()
+
+    with aio.Runner(loop_factory=new_loop) as runner:
+        runner.run(run())

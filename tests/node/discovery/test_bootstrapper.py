@@ -6,15 +6,17 @@ import asyncio
 import logging
 import random
 from itertools import pairwise
-from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from edgecache.common.discovery.candidates import PeerCandidate
 from edgecache.common.network.base import KeyMismatch
+from edgecache.common.network.names import NameNotResolved
 from edgecache.common.network.peer_connection import PeerConnection
 from edgecache.node.discovery import bootstrapper as module
 from edgecache.node.discovery.bootstrapper import GIVE_UP_AFTER_S, SEED_RECHECK_S, TARGETS_MAX, PeerBootstrapper
 from edgecache.node.monitoring.health import OTHER_KEY_TTL_S
+from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from .pools import PoolHarness, hello
@@ -90,15 +92,11 @@ async def test_seed_is_retried_forever_and_immediately_after_network_change(capl
 
 
 @in_virtual_time
-async def test_seed_name_may_resolve_to_this_node_and_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_seed_name_may_resolve_to_this_node_and_others() -> None:
     """The resolver returns the node's own address first, as for a multi-container service."""
     harness, resolved = BootstrapHarness(), ["all"]
 
-    async def getaddrinfo(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
-        assert host == "all"
-        return [(0, 0, 0, "", (address, port)) for address in resolved]
-
-    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
+    harness.pool.network.host("me").resolve = AsyncMock(side_effect=lambda host: resolved if host == "all" else [host])
     await harness.pool.serve("me", host="all")
     await harness.pool.serve("b")
     harness.bootstrapper.add_candidate(make_candidate("", host="all", boot=""), is_seed=True)
@@ -333,11 +331,10 @@ async def test_each_new_reason_for_an_unreachable_seed_is_logged(caplog):
 )
 @in_virtual_time
 async def test_other_addresses_of_a_name_are_dialed_only_for_a_seed_that_led_to_this_node(node, is_seed, expected):
-    async def getaddrinfo(host, port, **_):
-        return [(0, 0, 0, "", (address, port)) for address in ("all", "c")]
-
     harness = BootstrapHarness()
-    asyncio.get_running_loop().getaddrinfo = getaddrinfo
+    harness.pool.network.host("me").resolve = AsyncMock(
+        side_effect=lambda host: ["all", "c"] if host == "all" else [host]
+    )
     await harness.pool.serve(node, host="all")
     await harness.pool.connections.dial(("all", 7441))
     dials = record_dials(harness)
@@ -373,3 +370,36 @@ async def test_lone_node_keeps_dialing_a_neighbor_with_another_key():
     await asyncio.sleep(2 * GIVE_UP_AFTER_S)
     assert asyncio.get_running_loop().time() - dials[-1][0] < OTHER_KEY_TTL_S
     await harness.close()
+
+
+@in_virtual_time
+async def test_seeds_with_slow_names_hold_up_no_other_dial_and_then_join():
+    harness = BootstrapHarness()
+    harness.pool.network.host("me").resolve = lambda host: asyncio.sleep(5 if "seed" in host else 0, [host])
+    await harness.pool.serve("b")
+    await harness.pool.serve("seed0")
+    for number in range(module.CONCURRENT_DIALS_MAX):
+        harness.bootstrapper.add_candidate(make_candidate("", host=f"seed{number}", boot=""), is_seed=True)
+    harness.bootstrapper.add_candidate(make_candidate("b"))
+    await asyncio.sleep(1)
+    assert harness.connected == ["b"]
+    await asyncio.sleep(10)
+    assert harness.connected == ["b", "seed0"]
+    await harness.close()
+
+
+@in_virtual_time
+async def test_lone_node_reports_a_seed_until_its_name_resolves(caplog):
+    caplog.set_level(logging.INFO)
+    async with Cluster(1) as cluster:
+        (node,) = cluster.nodes
+        errors = [NameNotResolved("kiosk", "timed out"), *[NameNotResolved("kiosk", "unknown")] * 20]
+        resolve = cluster.network.host("n0").resolve = AsyncMock(side_effect=errors)
+        node.roster.add_candidate(make_candidate("", host="kiosk", boot=""), is_seed=True)
+        await asyncio.sleep(10)
+        (issue,) = node.status.cluster()["node"]["issues"]
+        assert issue["cause"] == "it cannot reach a seed: the name kiosk did not resolve (unknown)"
+        assert caplog.text.count("no node at kiosk:7441: the name kiosk did not resolve") == 1
+        resolve.side_effect = lambda host: ["off"]
+        await asyncio.sleep(60)
+        assert not node.status.cluster()["node"]["issues"]

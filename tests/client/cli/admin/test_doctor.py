@@ -36,6 +36,8 @@ from edgecache.common.discovery.candidates import ServiceRecord
 from edgecache.common.discovery.interfaces import InterfaceAddress
 from edgecache.protocol.api import ClusterInfo, MemberInfo, NodeInfo, Readiness
 
+from tests.name_service import NameService
+
 LO = InterfaceAddress("lo", 1, "127.0.0.1", 8)
 ETH = InterfaceAddress("eth0", 2, "192.168.1.20", 24)
 OWN = ServiceRecord("1" * 32, "a" * 32, "kitchen", "home", 1, ("192.168.1.20", 7441), 7440, ETH)
@@ -340,3 +342,17 @@ async def test_taken_mdns_port_is_not_blamed_on_the_firewall(monkeypatch: pytest
             checks = [check for check in await run_checks(url) if "mDNS" in check.name + check.hint]
     assert [(check.ok, "another program" in check.detail) for check in checks] == [(False, True)]
     assert "firewall" not in checks[0].hint
+
+
+async def test_slow_name_does_not_count_toward_the_timeout(monkeypatch) -> None:
+    monkeypatch.setattr(doctor, "HTTP_TIMEOUT_S", 0.2)
+    NameService(monkeypatch, kiosk=["127.0.0.1"]).delay_s = 0.3
+    assert await fetch_cluster("http://kiosk:1") == "Connection refused"
+
+
+async def test_name_that_does_not_resolve_is_not_blamed_on_the_node(monkeypatch) -> None:
+    NameService(monkeypatch)
+    check = check_node("http://kiosk:7440", await fetch_cluster("http://kiosk:7440"))
+    assert check.ok is False
+    assert "the name kiosk did not resolve" in check.detail
+    assert "name servers" in check.hint

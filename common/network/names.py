@@ -1,0 +1,142 @@
+"""Resolves host names, so that a deadline for a silent node can start once its address is known.
+
+A lookup cannot be canceled, and takes 5 s for each name server that is off. In an event loop's thread pool, abandoned
+lookups would queue up and delay the exit of the process. Each name therefore gets one daemon thread at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from ...compat import aio
+from ..bounded_dict import BoundedDict
+from .sockets import sockaddr_host
+
+RESOLVE_TIMEOUT_S = 15.0  # glibc asks up to three name servers, and waits 5 s for each.
+# One call may dial several times. A result is shared for this multiple of the time that its lookup took, so a slow name
+# server delays that call once, and a fast one is asked for every dial.
+REUSE_FACTOR = 2.0
+REUSE_MAX_S = 10.0
+NAMES_MAX = 256  # For the lookups in flight, and for the results that are kept.
+ADDRESSES_MAX = 64
+
+
+class NameNotResolved(OSError):
+    """A host name has no address, or no name server has responded in time."""
+
+    def __init__(self, host: str, reason: str) -> None:
+        super().__init__(f"the name {host} did not resolve ({reason})")
+
+
+class _Result(NamedTuple):
+    addresses: Sequence[str]
+    reusable_until: float
+
+
+class Resolver:
+    """Shares lookups among all threads and event loops of a process."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lookups: dict[str, Future[Sequence[str]]] = {}
+        self._results: BoundedDict[str, _Result] = BoundedDict(NAMES_MAX)
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """Return the IP addresses of `host`, which may be one itself. The lookup continues if this is canceled.
+
+        Raises:
+            NameNotResolved: If the lookup fails or exceeds `RESOLVE_TIMEOUT_S`.
+        """
+        if _is_ip_address(host):
+            return (host,)
+        try:
+            async with aio.timeout(RESOLVE_TIMEOUT_S):
+                return await asyncio.wrap_future(self.start_lookup(host))
+        except TimeoutError:
+            raise NameNotResolved(host, f"no name server responded within {RESOLVE_TIMEOUT_S:g} s") from None
+
+    def get_last_addresses(self, host: str) -> Sequence[str]:
+        """Return what `host` last resolved to, however long ago, or nothing if it never has."""
+        if _is_ip_address(host):
+            return (host,)
+        with self._lock:
+            result = self._results.get(host)
+        return () if result is None else result.addresses
+
+    def start_lookup(self, host: str) -> Future[Sequence[str]]:
+        """Look up the name `host` in the background, unless a lookup is in flight or its result can be reused."""
+        lookup: Future[Sequence[str]] = Future()
+        lookup.set_running_or_notify_cancel()  # One caller's cancellation must not reach the others.
+        with self._lock:
+            if host in self._lookups:
+                return self._lookups[host]
+            result = self._results.get(host)
+            if result is not None and time.monotonic() < result.reusable_until:
+                lookup.set_result(result.addresses)
+                return lookup
+            if len(self._lookups) >= NAMES_MAX:
+                lookup.set_exception(NameNotResolved(host, f"{NAMES_MAX} other lookups have not finished"))
+                return lookup
+            self._lookups[host] = lookup
+        try:
+            threading.Thread(target=self._look_up, args=(host, lookup), name="edgecache lookup", daemon=True).start()
+        except RuntimeError as error:  # No thread can start during interpreter shutdown, when a client may still flush.
+            with self._lock:
+                del self._lookups[host]
+            if result is None:
+                lookup.set_exception(NameNotResolved(host, str(error)))
+            else:
+                lookup.set_result(result.addresses)
+        return lookup
+
+    def forget_lookups(self) -> None:
+        """Forget the lookups in flight. Call this in a forked child, which does not inherit their threads."""
+        self._lock = threading.Lock()
+        self._lookups = {}
+
+    def _look_up(self, host: str, lookup: Future[Sequence[str]]) -> None:
+        started_at = time.monotonic()
+        try:
+            addresses = _ask_system(host)
+        except Exception as error:  # A malformed name raises UnicodeError, for example.
+            with self._lock:
+                del self._lookups[host]
+            lookup.set_exception(NameNotResolved(host, getattr(error, "strerror", None) or str(error)))
+            return
+        now = time.monotonic()
+        reuse_s = min(REUSE_FACTOR * (now - started_at), REUSE_MAX_S)
+        with self._lock:
+            del self._lookups[host]
+            self._results.renew(host, _Result(addresses, now + reuse_s))
+        lookup.set_result(addresses)
+
+
+def _ask_system(host: str) -> Sequence[str]:
+    # A device without IPv6 need not wait for such records. On Windows, that flag hides localhost while it is offline.
+    flags = 0 if host.rstrip(".").lower() == "localhost" else socket.AI_ADDRCONFIG
+    records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=flags)
+    addresses = dict.fromkeys(sockaddr_host(sockaddr) for *_, sockaddr in records)
+    if not addresses:
+        raise OSError("it has no address")
+    return tuple(addresses)[:ADDRESSES_MAX]
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+resolver = Resolver()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=resolver.forget_lookups)

@@ -1,0 +1,102 @@
+"""Tests for requests to a node whose name resolves slowly."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+from edgecache import NoNodeAnswers
+from edgecache.client.defaults import DefaultTimeout
+from edgecache.client.transports import http
+from edgecache.client.transports.http import HttpTransport
+from edgecache.common.network import names
+from edgecache.common.network.local import ClientDialer
+
+from tests.name_service import NameService
+from tests.time_limits import TIME_FACTOR
+
+STEP_S = 0.1 * TIME_FACTOR  # A node counts as hung after two of these.
+
+
+@pytest.fixture
+def service(monkeypatch):
+    monkeypatch.setattr(http, "HEALTH_CHECK_INTERVAL_S", STEP_S)
+    monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", STEP_S)
+    service = NameService(monkeypatch, kiosk=["127.0.0.1"])
+    yield service
+    service.is_running.set()
+
+
+@asynccontextmanager
+async def connect(timeout_s=10, on_request=None):
+    """Yield a transport to a server called kiosk, and that server's port. It responds with the Host that it got."""
+
+    async def respond(request):
+        if request.path == "/host" and on_request is not None:
+            await on_request()
+        return web.json_response({"status": "alive", "host": request.url.host})
+
+    app = web.Application()
+    app.router.add_get("/{path:.*}", respond)
+    async with TestServer(app) as server:
+        transport = HttpTransport(f"http://kiosk:{server.port}", timeout_s)
+        try:
+            yield transport, server.port
+        finally:
+            await transport.close()
+
+
+async def ask(transport):
+    return await transport.request("GET", "/host", lambda response: response.json()["host"])
+
+
+@pytest.mark.parametrize("fallbacks", [[], ["http://127.0.0.1:1"]])
+async def test_lookup_is_awaited_if_no_other_node_responds_and_uses_up_no_default_timeout(service, fallbacks):
+    service.delay_s = 4 * STEP_S
+    async with connect(DefaultTimeout(3 * STEP_S)) as (transport, _):
+        transport.nodes.add_fallbacks(fallbacks)
+        assert await asyncio.gather(ask(transport), ask(transport)) == ["kiosk", "kiosk"]
+    assert service.lookups == [("kiosk", True)]
+
+
+async def test_client_that_knows_another_node_does_not_wait_for_the_lookup(service):
+    service.is_running.clear()
+    async with connect() as (transport, port):
+        transport.nodes.add_fallbacks([f"http://127.0.0.1:{port}"])
+        assert await ask(transport) == "127.0.0.1"
+
+
+async def test_callers_timeout_includes_the_lookup(service):
+    service.is_running.clear()
+    async with connect(3 * STEP_S) as (transport, _):
+        with pytest.raises(NoNodeAnswers, match="its name did not resolve within"):
+            await ask(transport)
+
+
+async def test_lookup_has_its_own_limit(service, monkeypatch):
+    monkeypatch.setattr(names, "RESOLVE_TIMEOUT_S", 3 * STEP_S)
+    service.is_running.clear()
+    async with connect(DefaultTimeout(30)) as (transport, _):
+        with pytest.raises(NoNodeAnswers, match=r"the name kiosk did not resolve \(no name server responded"):
+            await ask(transport)
+
+
+async def test_health_checks_and_sockets_do_not_wait_for_the_name_again(service):
+    async def work():
+        service.is_running.clear()
+        await asyncio.sleep(4 * STEP_S)
+
+    async with connect(on_request=work) as (transport, _):
+        assert await ask(transport) == "kiosk"
+        assert await ClientDialer().resolve("kiosk") == ("127.0.0.1",)
+
+
+async def test_each_connection_resolves_the_name_again_and_tries_every_address(service, monkeypatch):
+    monkeypatch.setattr(names, "REUSE_FACTOR", 0)
+    service.addresses["kiosk"] = ["::1"]
+    async with connect() as (transport, _):
+        with pytest.raises(NoNodeAnswers):
+            await ask(transport)
+        service.addresses["kiosk"] = ["::1", "127.0.0.1"]
+        assert await ask(transport) == "kiosk"

@@ -1,0 +1,62 @@
+"""Tests for dialing a node by its name."""
+
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+from edgecache.common.network import peer_connection
+from edgecache.common.network.base import KeyMismatch
+from edgecache.common.network.peer_connection import dial
+from edgecache.simulations.machines.network import InMemoryNetwork
+from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from .helpers import StubServer, make_hello
+
+
+async def dial_slow_name(network, *addresses):
+    host = network.host("a")
+    host.resolve = lambda name: asyncio.sleep(5, addresses)
+    return await dial(host, make_hello("a"), ("kiosk", 1), timeout_s=2)
+
+
+@in_virtual_time
+async def test_timeout_starts_once_the_name_has_resolved():
+    now = asyncio.get_running_loop().time
+    started = now()
+    network = InMemoryNetwork()
+    network.host("a").connect = lambda *_: asyncio.sleep(60)
+    with pytest.raises(TimeoutError):
+        await dial_slow_name(network, "off")
+    assert now() - started == pytest.approx(7)
+
+
+@in_virtual_time
+async def test_every_address_gets_the_whole_timeout():
+    network = InMemoryNetwork()
+    silent = [f"silent{number}" for number in range(12)]
+    for name in silent:
+        await StubServer().start(network.host(name), (name, 1))
+        network.freeze(name)
+    await StubServer().start(network.host("b"), ("b", 1))
+    connection = await dial_slow_name(network, "refusing", *silent, "b")
+    assert connection.address == ("b", 1)
+
+
+@in_virtual_time
+async def test_only_one_connection_stays_open_if_several_addresses_respond(monkeypatch):
+    network = InMemoryNetwork()
+    server = StubServer()
+    for name in "bc":
+        await server.start(network.host(name), (name, 1))
+    monkeypatch.setattr(peer_connection, "ADDRESS_STAGGER_S", 0)
+    await dial_slow_name(network, "b", "c")
+    await asyncio.sleep(2)
+    assert sorted(protocol.is_open for protocol in server.protocols) == [False, True]
+
+
+@in_virtual_time
+async def test_wrong_key_is_reported_rather_than_a_closed_port_at_another_address():
+    network = InMemoryNetwork()
+    network.host("a").connect = AsyncMock(side_effect=[ConnectionRefusedError(111, "refused"), KeyMismatch("key")])
+    with pytest.raises(KeyMismatch):
+        await dial_slow_name(network, "b", "c")
