@@ -15,6 +15,7 @@ UNFINISHED = "unfinished job"
 MEMORY = "peak MB of memory"
 SLOW = "reads over 3 s"
 SLOWEST = "slowest read in seconds"
+BATCHES = "seconds of batches"
 VISIBLE_CHANGE = 0.25  # A job must be large enough to show such a change in its main counts.
 
 
@@ -54,6 +55,7 @@ RULES: dict[str, Noise | None] = {
     MEMORY: Noise(5, 0.1),
     SLOW: Noise(4, 0.18),  # `weak-link` had 90 and 107 in two runs of 0.9.0.
     SLOWEST: None,
+    BATCHES: Noise(0.3, 0.1),  # The links set this time, unless the machine is very busy.
     "CPU seconds": None,  # It depends on what else the machine is doing.
 }
 

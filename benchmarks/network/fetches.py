@@ -7,8 +7,9 @@ holders     Eight clients read 100 KB from two holders that send 20 Mbit/s each.
 unknown     One of six devices, which are a round trip of 160 ms apart, is asked for hashes that nobody has.
 photograph  A Python program encodes new files of 200 KB on its own node, with power saving. The model sleeps.
 pause       100 KB are fetched about once a second on home Wi-Fi, over HTTP from a node and with redis-py from a server.
+cloud       100 KB are fetched from a cloud node at 50 Mbit/s and a round trip of 50 ms, after pauses of two seconds.
 
-The nodes have a cluster key. All jobs together take about five minutes. Use an idle machine.
+The nodes have a cluster key. All jobs together take about six minutes. Use an idle machine.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ import redis
 from benchmarks.support.checks import check_features
 from benchmarks.support.report import processor
 
-from .radio_lab import BIN, CHANNELS, SUBNET, Channel, Lab, Response, new_photograph
+from .radio_lab import BIN, CHANNELS, SUBNET, Channel, Lab, Response, new_photograph, wait_until
 
 READER = 1
 HOLDERS = 2, 3
@@ -50,6 +51,9 @@ LARGE_SAMPLES = 10
 PHOTOGRAPHS = 16
 ENCODE_S = 0.15
 ROUND_TRIP_S = 0.16
+CLOUD_LINK = Channel(delay_ms=25, mbit=50)
+CLOUD_SAMPLES = 7
+CLOUD_PAUSE_S = 2.0
 ENCODE_FILES = """
 import sys, time, edgecache
 with edgecache.SyncClient() as cache:
@@ -76,31 +80,36 @@ def start_site(programs: Path) -> Iterator[Lab]:
         yield lab
 
 
+def put_new_entry(lab: Lab, device: int, rng: np.random.Generator, shape: tuple[int, int]) -> Entry:
+    path = f"/v1/features/{rng.bytes(32).hex()}?encoder=tokens{shape[0]}@1"
+    features = rng.standard_normal(shape, np.float32)
+    body = io.BytesIO()
+    np.save(body, features)
+    response = lab.request(device, "PUT", path, body.getvalue(), {"Content-Type": "application/x-npy"}).result()
+    assert response.status in (200, 201, 204), response
+    return Entry(path, features)
+
+
 def store_entries(lab: Lab, count: int, shape: tuple[int, int]) -> list[Entry]:
     """Return `count` new entries that both holders have and the reader lacks."""
     rng = np.random.default_rng(shape)
     entries: list[Entry] = []
     while len(entries) < count:
-        path = f"/v1/features/{rng.bytes(32).hex()}?encoder=tokens{shape[0]}@1"
-        features = rng.standard_normal(shape, np.float32)
-        body = io.BytesIO()
-        np.save(body, features)
-        response = lab.request(HOLDERS[0], "PUT", path, body.getvalue(), {"Content-Type": "application/x-npy"}).result()
-        assert response.status in (200, 201, 204), response
-        statuses = [lab.request(device, "HEAD", f"{path}&source=local").result().status for device in lab.devices]
+        entry = put_new_entry(lab, HOLDERS[0], rng, shape)
+        statuses = [lab.request(device, "HEAD", f"{entry.path}&source=local").result().status for device in lab.devices]
         if statuses == [404, 200, 200]:
-            entries.append(Entry(path, features))
+            entries.append(entry)
     return entries
 
 
-def check_fetch(response: Response, entry: Entry) -> None:
-    assert (response.status, response.source) == (200, "peer"), (response.status, response.source)
+def check_fetch(response: Response, entry: Entry, source: str = "peer") -> None:
+    assert (response.status, response.source) == (200, source), (response.status, response.source)
     check_features(np.load(io.BytesIO(response.body)), entry.features)
 
 
-def time_fetch(lab: Lab, entry: Entry) -> float:
+def time_fetch(lab: Lab, entry: Entry, source: str = "peer") -> float:
     response = lab.request(READER, "GET", entry.path).result()
-    check_fetch(response, entry)
+    check_fetch(response, entry, source)
     return response.seconds
 
 
@@ -186,6 +195,11 @@ def measure_photograph(programs: Path) -> Rows:
     yield "A photograph's miss from Python, with power saving and a model of 150 ms", format_median(times_s)
 
 
+def set_slow_start(lab: Lab, device: int, value: int) -> None:
+    """Change the setting of one device. Each network namespace has its own."""
+    lab.run(device, "sh", "-c", f"echo {value} > /proc/sys/net/ipv4/tcp_slow_start_after_idle")
+
+
 def measure_pause(programs: Path) -> Rows:
     home = CHANNELS["home"]
     lossless = replace(home, loss=0)  # Its times vary less. It comes first, because TCP remembers losses.
@@ -214,8 +228,8 @@ def measure_pause(programs: Path) -> Rows:
         lab.submit(READER, client.set, "entry", value).result()
         for label, channel, slow_start, count in settings:
             lab.set_channel(channel)
-            for device in lab.devices:  # Each network namespace has its own setting.
-                lab.run(device, "sh", "-c", f"echo {slow_start} > /proc/sys/net/ipv4/tcp_slow_start_after_idle")
+            for device in lab.devices:
+                set_slow_start(lab, device, slow_start)
             ours_s = []
             theirs_s = []
             for entry in itertools.islice(entries, count):
@@ -224,6 +238,35 @@ def measure_pause(programs: Path) -> Rows:
                 time.sleep(rng.uniform(0.3, 0.6))
                 theirs_s.append(lab.submit(READER, time_redis).result())
             yield label, f"{format_median(ours_s)} (Redis: {format_median(theirs_s)})"
+
+
+def measure_cloud(programs: Path) -> Rows:
+    writer = 2
+    server = 3
+    settings = [
+        ("A hit on a cloud node after a pause", None),
+        ("The same with `tcp_slow_start_after_idle=0` on the device", READER),
+        ("The same with that setting on the server instead", server),
+    ]
+    floor_ms = 2 * CLOUD_LINK.delay_ms + 8 * SMALL_SHAPE[0] * SMALL_SHAPE[1] / CLOUD_LINK.mbit / 1000
+    yield "One round trip of 50 ms and 100 KB at 50 Mbit/s", f"{floor_ms:.0f} ms"
+    with Lab(CLOUD_LINK, 3, [programs]) as lab:
+        lab.start_node(server, "--role", "cloud", "--no-mdns")
+        assert wait_until(lambda: lab.request(server, "GET", "/readyz").result().status == 200)
+        for device in READER, writer:  # Without mDNS, they are separate sites.
+            lab.start_node(device, "--no-mdns", "--cloud", f"edgecache://{SUBNET}.{server}:7441")
+        assert wait_until(lambda: lab.count_members(READER) == lab.count_members(writer) == 1)
+        rng = np.random.default_rng(0)
+        for label, tuned in settings:
+            entries = [put_new_entry(lab, writer, rng, SMALL_SHAPE) for _ in range(CLOUD_SAMPLES)]
+            lab.wait_for_silence()
+            for device in READER, server:
+                set_slow_start(lab, device, int(device != tuned))
+            times_s = []
+            for entry in entries:
+                time.sleep(CLOUD_PAUSE_S)
+                times_s.append(time_fetch(lab, entry, "cloud"))
+            yield label, format_median(times_s)
 
 
 def format_median(times_s: Sequence[float]) -> str:
@@ -236,6 +279,7 @@ JOBS = {
     "unknown": measure_unknown,
     "photograph": measure_photograph,
     "pause": measure_pause,
+    "cloud": measure_cloud,
 }
 
 
