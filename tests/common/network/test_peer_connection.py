@@ -48,7 +48,11 @@ async def test_only_one_connection_stays_open_if_several_addresses_respond(monke
     server = StubServer()
     for name in "bc":
         await server.start(network.host(name), (name, 1))
-    monkeypatch.setattr(peer_connection, "ADDRESS_STAGGER_S", 0)
+
+    async def tie(attempts, gap_s):
+        return (await asyncio.gather(*(attempt() for attempt in attempts)))[0]
+
+    monkeypatch.setattr(peer_connection, "race_staggered", tie)
     await dial_slow_name(network, "b", "c")
     await asyncio.sleep(2)
     assert sorted(protocol.is_open for protocol in server.protocols) == [False, True]

@@ -125,14 +125,42 @@ async def test_batch_is_not_split_if_it_is_small_has_no_other_holder_or_races_a_
 
 
 @in_virtual_time
-async def test_silent_holder_is_asked_once():
+async def test_silent_holder_is_asked_once_and_the_rest_still_comes_in_pieces():
     async with start_site(HEALTHY, HEALTHY) as site:
         keys = await site.store()
-        await site.read(await site.store())
-        silent = site.reader.peer_selector.sort_by_cost([node.id for node in site.holders], keys[0].packed, 11)[0]
-        site.cluster.network.freeze(site.reader.peers.name(silent))
+        silent, other = site.holders
+        for node, seconds in (silent, 0.12), (other, 0.13):
+            site.reader.peer_selector.costs.record_response(0, node.id, seconds, 1_000_000, 10)
+        site.cluster.network.freeze(silent.name)
         assert await site.read(keys) < HEALTHY_S + 0.3
-        assert [call.args[0] for call in site.requests.call_args_list].count(silent) == 1
+        assert [call.args[0] for call in site.requests.call_args_list].count(silent.id) == 1
+        assert max(site.request_sizes) <= 16
+
+
+@in_virtual_time
+async def test_holder_that_has_failed_a_piece_is_not_asked_for_what_the_other_lacks():
+    async with start_site(HEALTHY, HEALTHY) as site:
+        keys = await site.store()
+        failing, other = site.holders
+        other.store.remove(keys[-1].packed)
+        site.reader.peer_selector.costs.record_response(0, other.id, 1.0, 1_000_000, 10)
+        asked = []
+
+        def failing_on_one(fetch):
+            async def request(node, *arguments):
+                asked.append(node)
+                return None if node == failing.id else await fetch(node, *arguments)
+
+            return request
+
+        peers = site.reader.peers
+        peers.get = failing_on_one(peers.get)
+        peers.get_many = failing_on_one(peers.get_many)
+        found = {}
+        lookup = site.reader.lookup
+        with pytest.raises(InconclusiveMiss):
+            await lookup.find_many(keys, lookup.options(FeatureQuery(), 0), found)
+        assert (len(found), asked) == (BATCH - 1, [failing.id, other.id])
 
 
 @pytest.mark.parametrize(("wait_s", "limit_s"), [(0, 0.55), (FETCH_TIMEOUT_S, 1.5 * FETCH_TIMEOUT_S)])
