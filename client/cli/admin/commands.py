@@ -232,7 +232,7 @@ async def bench(cache: Client, arguments: argparse.Namespace) -> int:
 
 async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
     """Run `edgecache doctor`: diagnose node and network problems."""
-    from .doctor import run_checks  # Deferred because no other command needs zeroconf.
+    from .doctor import fetch_cluster, run_checks  # Deferred because no other command needs zeroconf.
 
     tokens, keys = load_credentials(arguments.cluster_key)
     url = normalize_url(arguments.url)
@@ -241,7 +241,9 @@ async def doctor(cache: Client, arguments: argparse.Namespace) -> int:
     show("\n".join(format_checks(checks, as_json=arguments.json)))
     if all(check.ok is not False for check in checks):
         return SUCCESS
-    return NOT_FOUND if checks[0].ok else NO_NODE  # The first check is whether the node answers.
+    if checks[0].ok is False:  # The node did not answer, and asking again could repeat a slow lookup.
+        return NO_NODE
+    return NO_NODE if isinstance(await fetch_cluster(url, tokens, keys), str) else NOT_FOUND
 
 
 # -- keys -------------------------------------------------------------------------------------------------------
