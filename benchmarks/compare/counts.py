@@ -55,7 +55,7 @@ RULES: dict[str, Noise | None] = {
     MEMORY: Noise(5, 0.1),
     SLOW: Noise(4, 0.18),  # `weak-link` had 90 and 107 in two runs of 0.9.0.
     SLOWEST: None,
-    BATCHES: Noise(0.3, 0.1),  # The links set this time, unless the machine is very busy.
+    BATCHES: Noise(0, 0.12),  # The links set this time. Requesting a batch in pieces may add this share.
     "CPU seconds": None,  # It depends on what else the machine is doing.
 }
 

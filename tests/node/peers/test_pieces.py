@@ -129,7 +129,7 @@ async def test_silent_holder_is_asked_once_and_the_rest_still_comes_in_pieces():
     async with start_site(HEALTHY, HEALTHY) as site:
         keys = await site.store()
         silent, other = site.holders
-        for node, seconds in (silent, 0.12), (other, 0.13):
+        for node, seconds in (silent, 0.12), (other, 0.5):
             site.reader.peer_selector.costs.record_response(0, node.id, seconds, 1_000_000, 10)
         site.cluster.network.freeze(silent.name)
         assert await site.read(keys) < HEALTHY_S + 0.3
