@@ -29,6 +29,10 @@ class SavedPeer(msgspec.Struct, frozen=True):
     presence: Presence = Presence.SEEN
     list_version: ListVersion = 0
     boot_rank: BootRank | None = None
+    has_left: bool = False
+    is_recopied: bool = False
+    replicated_at_s: int | None = None
+    """The Unix time at which this node first found the peer to be replicated, but not recopied."""
 
     def __post_init__(self) -> None:
         host, port = self.address

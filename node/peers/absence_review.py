@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from .known_members import KnownMembers
 
 DELAYS_S = 1.0, 2.0, 4.0, 8.0
-INTERVAL_S = 30.0  # Afterward, for as long as a member is away.
+INTERVAL_S = 30.0  # Afterward, for as long as a member is away or not recopied.
 TIMEOUT_S = 2.0
 
 
 class AbsenceReviewer:
-    """Reviews the verdicts of `known` several times after each departure, and periodically while a member is away."""
+    """Reviews the verdicts of `known` several times after each departure, and periodically while one may change."""
 
     def __init__(
         self, known: KnownMembers, membership: Membership, connections: ConnectionPool, rng: random.Random
@@ -52,7 +52,7 @@ class AbsenceReviewer:
                     for delay_s in DELAYS_S:
                         await asyncio.sleep(delay_s)
                         await self._review()
-                elif self._known.absent():
+                elif self._known.absent() or self._known.has_revocable_verdict():
                     await self._review()
 
     async def _review(self) -> None:

@@ -410,3 +410,51 @@ def test_mark_follows_a_file_label_and_counts_only_while_its_holder_is_present()
     assert (find_marked(), len(remote.directory.journal)) == ([2], 4)
     local.directory.remove_peer("b")
     assert (local.directory.lists_file_label(key(2)), local.directory.is_held_by_departed(key(2))) == (False, True)
+
+
+def exchange_lists(node, *others):
+    for other in others:
+        node.probe_peer(other)
+
+
+@pytest.mark.parametrize("has_list", [True, False])
+def test_departed_peer_is_recopied_once_each_remaining_key_has_two_copies(has_list):
+    def is_recopied(is_everyone=True):
+        exchange_lists(a, b)
+        return a.directory.check_second_copies("c", version, ["b"], is_everyone=is_everyone)
+
+    a, b, c = map(Node, NAMES)
+    a.put(1, 3)
+    b.put(2)
+    c.put(1, 2, 3)
+    exchange_lists(a, b, c)
+    a.directory.remove_peer("c")
+    version = a.directory.last_version_of("c") if has_list else 0
+    assert not is_recopied()
+    b.put(1, 4)  # A later key does not count.
+    a.remove(3)
+    assert not is_recopied()
+    a.put(2)
+    assert not is_recopied(is_everyone=False)  # A member that is away may have the only copy of key 3.
+    assert is_recopied()
+
+
+def test_too_many_single_copies_are_not_remembered(monkeypatch):
+    monkeypatch.setattr("edgecache.node.directory.directory.SINGLES_MAX", 2)
+    a, b, _ = map(Node, NAMES)
+    a.put(1, 2, 3)
+    for copied, added, expected in ((), (), False), ((1, 2, 3), (4,), False), ((4,), (5,), True):
+        b.put(*copied)
+        a.put(*added)
+        exchange_lists(a, b)
+        assert a.directory.check_second_copies("c", 0, ["b"], is_everyone=True) == expected
+
+
+def test_list_of_a_replicated_peer_shows_no_entry_as_held():
+    a, _, c = map(Node, NAMES)
+    c.put(1)
+    exchange_lists(a, c)
+    a.directory.remove_peer("c")
+    for is_replicated in True, False:
+        a.directory.set_replicated("c", is_replicated=is_replicated)
+        assert a.directory.is_held(key(1)) == a.directory.is_held_by_departed(key(1)) == (not is_replicated)

@@ -17,6 +17,7 @@ class Reviews:
         self.times_s, now = [], asyncio.get_running_loop().time
         started, self.absent = now(), {}
         self.known = Mock(review=lambda: self.times_s.append(round(now() - started)), absent=lambda: self.absent)
+        self.known.has_revocable_verdict.return_value = False
         connection = Mock(request=AsyncMock(return_value=reply)) if is_reachable else None
         self.connections = Mock(connect=AsyncMock(return_value=connection))
         self.reviewer = AbsenceReviewer(self.known, membership_with(*members), self.connections, random.Random(0))
@@ -27,11 +28,13 @@ class Reviews:
         assert task.cancel()
 
 
-@pytest.mark.parametrize(("is_away", "later_s"), [(False, []), (True, [sum(DELAYS_S) + INTERVAL_S])])
+@pytest.mark.parametrize("state", ["away", "replicated", "recopied"])
 @in_virtual_time
-async def test_departure_is_reviewed_with_backoff_and_then_for_as_long_as_a_member_is_away(is_away, later_s):
+async def test_departure_is_reviewed_with_backoff_and_then_for_as_long_as_the_verdict_may_change(state):
     reviews = Reviews()
-    reviews.absent = {"b": "b"} if is_away else {}
+    reviews.absent = {"b": "b"} if state == "away" else {}
+    reviews.known.has_revocable_verdict.return_value = state == "replicated"
+    later_s = [] if state == "recopied" else [sum(DELAYS_S) + INTERVAL_S]
     reviews.reviewer.record_departure()
     await reviews.run_for(2 * INTERVAL_S)
     assert reviews.times_s == [1, 3, 7, 15, *later_s]

@@ -11,7 +11,7 @@ from edgecache.simulations import cluster as clusters
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import SERVER, list_all, load, server_and_cameras, store_on, token_payload
+from .helpers import SERVER, TOKENS, list_all, load, server_and_cameras, store_on, token_payload
 
 
 async def missed_by(*members):
@@ -143,3 +143,132 @@ async def test_reflashed_device_is_only_advised_to_be_retired(how, monkeypatch):
             assert issue["remedy"] == node.reachability.advise()
             assert issue["remedy"].startswith("A new node has taken the name n0.")
             assert issue["remedy"].endswith("edgecache retire n0")
+
+
+# Losses after a departure
+
+LAPTOP, VICTIM, ENTRIES = 3, 2, 40
+
+
+async def let_laptop_leave(fleet):
+    await asyncio.sleep(5)
+    for number, node in enumerate(fleet.cluster.nodes):
+        await load(node, range(number, ENTRIES, 4), is_fill=True)
+    await asyncio.sleep(10)
+    await fleet.shut_down(LAPTOP)
+    await asyncio.sleep(1)
+
+
+async def cycle_power(fleet, *, wipes=None, stays_off=None):
+    devices = fleet.running_devices()
+    await asyncio.gather(*(fleet.kill(device, is_power_cut=True) for device in devices))
+    if wipes is not None:
+        del fleet.directories[wipes, "features"]
+    for device in devices:
+        if device != stays_off:
+            await fleet.cluster.restart(device)
+    await asyncio.sleep(5)
+
+
+async def lose_victim(fleet, how):
+    if how == "wiped while all are off":
+        await cycle_power(fleet, wipes=VICTIM)
+    elif how == "dead after a power cycle":
+        await cycle_power(fleet, stays_off=VICTIM)
+        await fleet.cluster.nodes[0].roster.retire("n2")
+    elif how == "wiped":
+        await fleet.kill(VICTIM)
+        del fleet.directories[VICTIM, "features"]
+        await fleet.cluster.restart(VICTIM)
+    else:
+        await store_on(fleet.cluster.nodes[VICTIM], [ENTRIES])  # This entry makes it away.
+        await asyncio.sleep(5)
+        await fleet.kill(VICTIM)
+        await asyncio.sleep(20)
+        await fleet.cluster.nodes[0].roster.retire("n2")
+    await asyncio.sleep(5)
+
+
+LOSSES = "retired", "wiped", "wiped while all are off", "dead after a power cycle"
+
+
+@pytest.mark.parametrize("how", LOSSES)
+@in_virtual_time
+async def test_member_is_away_again_if_the_copies_that_stood_in_for_it_are_lost(how):
+    async with (fleet := Fleet(4, remembers_peers=True)).cluster as cluster:
+        await let_laptop_leave(fleet)
+        assert await missed_by(*cluster.nodes[:2]) == [set()] * 2
+        await lose_victim(fleet, how)
+        assert await missed_by(*cluster.nodes[:2]) == [{"n3"}] * 2
+        await cycle_power(fleet)
+        await asyncio.sleep(2 * INTERVAL_S)
+        assert await missed_by(*cluster.nodes[:2]) == [{"n3"}] * 2
+        await cluster.restart(LAPTOP)
+        await asyncio.sleep(5)
+        assert await list_all(cluster.nodes[0]) == (set(range(ENTRIES)), set())
+
+
+@in_virtual_time
+async def test_member_is_replicated_again_once_the_lost_entries_are_restored():
+    async with (fleet := Fleet(4, remembers_peers=True)).cluster as cluster:
+        await let_laptop_leave(fleet)
+        await lose_victim(fleet, "wiped")
+        await load(cluster.nodes[0], range(ENTRIES))
+        await asyncio.sleep(2 * INTERVAL_S)
+        assert await missed_by(*cluster.nodes[:3]) == [set()] * 3
+
+
+@pytest.mark.parametrize(("how", "forgets_lists"), [*((how, False) for how in LOSSES), ("retired", True)])
+@in_virtual_time
+async def test_member_stays_replicated_once_its_entries_have_been_copied_again(how, forgets_lists):
+    async with (fleet := Fleet(4, remembers_peers=True)).cluster as cluster:
+        await let_laptop_leave(fleet)
+        if forgets_lists:
+            await cycle_power(fleet)
+        for number in range(3 * int(INTERVAL_S)):  # Some new entry always lacks its second copy in the key lists.
+            await load(cluster.nodes[number % 3], [100 + number], is_fill=True)
+            await asyncio.sleep(0.5)
+        await cluster.nodes[0].writes.delete([token_payload(number).key.digest for number in range(10)])
+        await asyncio.sleep(5)
+        await cycle_power(fleet)
+        await lose_victim(fleet, how)
+        assert await missed_by(*cluster.nodes[:2]) == [set()] * 2
+
+
+@pytest.mark.parametrize("how", ["kill", "shut_down", "power cycle"])
+@pytest.mark.parametrize("change", ["nothing", "eviction", "rm", "clear", "invalidate", "expiry"])
+@in_virtual_time
+async def test_member_that_returns_with_fewer_entries_for_another_reason_makes_nobody_away(change, how):
+    options = {"max_age_s": 60} if change == "expiry" else {}
+    async with (fleet := Fleet(4, remembers_peers=True, remembers_versions=True, **options)).cluster as cluster:
+        await let_laptop_leave(fleet)
+        node, victim = cluster.nodes[0], cluster.nodes[VICTIM]
+        for number in range(ENTRIES) if change == "eviction" else ():
+            victim.store.evict(token_payload(number).key.packed)
+        await victim.store.flush()
+        await (fleet.shut_down if how == "shut_down" else fleet.kill)(VICTIM)
+        if change == "rm":
+            await node.writes.delete([token_payload(number).key.digest for number in range(ENTRIES)])
+        elif change == "clear":
+            await node.invalidator.clear(TOKENS.name)
+        elif change == "invalidate":
+            await node.invalidator.invalidate(TOKENS.name, "2")
+        await asyncio.sleep(70 if change == "expiry" else 1)
+        await cluster.restart(VICTIM)
+        await asyncio.sleep(3)
+        if how == "power cycle":  # The victim's disk is then empty from the start.
+            await cycle_power(fleet)
+        assert bool(cluster.nodes[VICTIM].store.count_of(TOKENS.digest)) == (change == "nothing")
+        for member in cluster.nodes[:3]:
+            (absence,) = member.roster.known.absences()
+            assert (absence.name, absence.incarnation, member.roster.known.absent()) == ("n3", 0, {})
+
+
+@in_virtual_time
+async def test_retiring_a_member_that_is_not_away_makes_nobody_away():
+    async with (fleet := Fleet(4, remembers_peers=True)).cluster as cluster:
+        await let_laptop_leave(fleet)
+        await fleet.shut_down(VICTIM)
+        await cycle_power(fleet)
+        await cluster.nodes[0].roster.retire("n2")
+        assert await missed_by(*cluster.nodes[:2]) == [set()] * 2
