@@ -30,6 +30,10 @@ class SyncListing:
         return self._listing.unanswered
 
     @property
+    def vanished(self) -> set[str]:
+        return self._listing.vanished
+
+    @property
     def progress(self) -> float:
         return self._listing.progress
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable
 
 _NAMES_SHOWN_MAX = 5
@@ -42,6 +43,15 @@ def describe_unanswered(members: Iterable[str], remedy: str) -> str:
         return ""
     warning = f"entries may be missing, because the storage of these members cannot be reached: {_list_names(names)}"
     return f"{warning}. {remedy}" if remedy else warning
+
+
+def describe_vanished(members: Collection[str]) -> str:
+    """Return a notice about the `members` that went without a goodbye, or an empty string if there are none."""
+    if not members:
+        return ""
+    subject, pronoun = ("has", "it has") if len(members) == 1 else ("have", "they have")
+    notice = f"{_list_names(members)} {subject} stopped responding, and anything {pronoun} stored since is missing"
+    return f"{notice}. If a device is gone for good, forget it with: edgecache retire {shlex.quote(min(members))}"
 
 
 def _list_names(names: Collection[str]) -> str:

@@ -12,6 +12,7 @@ import msgspec
 
 from ....common.escaping import echo, escape_controls
 from ....common.progress import ProgressBar
+from ....protocol.coverage import describe_vanished
 from ....protocol.errors import InvalidValue
 from ...exports.exporting import IncompleteExport, export_entries, has_vector, holds_vectors
 from ...exports.importing import Import
@@ -64,7 +65,7 @@ async def ls(cache: Client, arguments: argparse.Namespace) -> int:
     sys.stdout.flush()
     if not arguments.json and not arguments.quiet:
         echo(f"{_count_entries(count)}, {format_size(size_bytes)}", file=sys.stderr)
-    _report_unlisted(listing, "listed")
+    _report_omissions(listing, "listed")
     return report_incomplete(listing.warning, allow_partial=arguments.partial)
 
 
@@ -88,7 +89,7 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
             )
         except IncompleteExport:
             bar.close()
-            _report_unlisted(listing, "exported")
+            _report_omissions(listing, "exported")
             raise
     if arguments.json:
         totals = {"entries": summary.entries, "size_bytes": summary.size_bytes, "unlisted": listing.unlisted}
@@ -96,7 +97,7 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
         echo(json.dumps({"path": str(path), **totals, **gaps}))
     else:
         say(escape_controls(f"exported {_count_entries(summary.entries)} to {path}"))
-    _report_unlisted(listing, "exported")
+    _report_omissions(listing, "exported")
     return report_incomplete(listing.warning, allow_partial=arguments.partial)
 
 
@@ -196,7 +197,10 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
     )
 
 
-def _report_unlisted(listing: Listing, verb: str) -> None:
+def _report_omissions(listing: Listing, verb: str) -> None:
+    """Print what `listing` lacks although it counts as complete."""
+    if notice := describe_vanished(listing.vanished - listing.unanswered):
+        warn(notice)
     if listing.unlisted:
         kinds = "namespaces, custom names, texts and entries of the earliest releases"
         warn(f"{_count_entries(listing.unlisted)} cannot be {verb}: the keys of {kinds} are hidden")

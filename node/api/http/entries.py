@@ -74,15 +74,16 @@ class EntriesApi:
         lister, stamp = self._node.lister, self._node.writes.clock()
         async with deadline(query):
             encoders = await self._select_encoders(query, is_first_page="cursor" not in given)
+            vanished = self._node.roster.known.list_vanished()
             bytes_max, exported = (PAGE_BYTES_MAX, stamp) if has_payloads else (math.inf, 0)
             page = await lister.list_page(encoders, cursor, limit, where, bytes_max, added_since, exported, prefixes)
         if not has_payloads:
-            body = msgspec.json.encode(self._describe(page, encoders, stamp))
+            body = msgspec.json.encode(self._describe(page, encoders, stamp, vanished))
             return web.Response(body=body, content_type=ListingMediaType.JSON)
         async with self._bodies.reserve(2 * page.size_bytes):
             async with deadline(query):
                 found = await lister.read(page)
-            head = msgspec.json.encode(self._describe(page, encoders, stamp))
+            head = msgspec.json.encode(self._describe(page, encoders, stamp, vanished))
             return await _send(request, join_frames([head, *(each.data for each in found)]))
 
     async def _select_encoders(self, query: FeatureQuery, *, is_first_page: bool) -> list[EncoderIdentity]:
@@ -99,7 +100,7 @@ class EntriesApi:
                 raise UnknownEncoder(f"{query.encoder}: this encoder has no entries that can be listed")
         return select()
 
-    def _describe(self, page: Page, encoders: list[EncoderIdentity], stamp: int) -> EntryPage:
+    def _describe(self, page: Page, encoders: list[EncoderIdentity], stamp: int, vanished: list[str]) -> EntryPage:
         node, registry = self._node, self._node.versions.registry
         entries = list(map(self._describe_entry, page.entries))
         labels_only = list(map(self._describe_entry, page.labels_only))
@@ -109,7 +110,9 @@ class EntriesApi:
             cursor, progress = page.cursor.format(), done / len(encoders)
         names = list(map(registry.display_name, encoders))
         unanswered, remedy = find_unanswered(node, page)
-        return EntryPage(entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy, labels_only)
+        return EntryPage(
+            entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy, labels_only, vanished
+        )
 
     def _describe_entry(self, entry: ListedEntry) -> Entry:
         return Entry(

@@ -383,6 +383,27 @@ async def test_the_remedy_for_a_member_that_is_gone_can_be_pasted(run, node, clu
     assert (await run("export", "backup"))[0] == 0
 
 
+async def test_member_that_vanished_is_named_but_fails_nothing(run, node, cluster, cache):
+    def list_in_python():
+        with SyncClient(node.url) as client:
+            listing = client.entries()
+            return len(list(listing)), listing.vanished, listing.unanswered, listing.warning
+
+    commands = ("ls",), ("ls", "-q"), ("export", "backup"), ("export", "backup", "--json")
+    before = [await run(*command) for command in commands]
+    peer = await cluster.start("old camera", encoder=None, cluster="other")
+    absence = messages.Absence(peer.id, peer.boot, peer.name, *peer.peer_address, 0, messages.Presence.REPLICATED, 1)
+    node.roster.known.merge([absence])
+    for command, (status, output, errors) in zip(commands, before, strict=True):
+        after = await run(*command)
+        assert after[:2] == (0, output) == (status, output)
+        (notice,) = after[2].removeprefix(errors).splitlines()
+        assert "old camera has stopped responding, and anything it has stored since is missing" in notice
+    assert await asyncio.to_thread(list_in_python) == (COUNT, {"old camera"}, set(), "")
+    assert (await run(*shlex.split(notice.rpartition("edgecache ")[2])))[0] == 0
+    assert await run("ls") == before[0]
+
+
 async def test_status_counts_the_entries_with_a_single_copy(run, node, cache):
     assert "replicas  2 per entry" in (await run("status"))[1]
     for key in [key for key in node.store.keys() if format_digest(key[:32]) in DIGESTS[4:7]]:  # noqa: SIM118
