@@ -17,6 +17,11 @@ _BSD_CHECKSUM = re.compile(r"SHA(?:2-)?256 ?\(.*\) ?= ?([0-9a-fA-F]{64})", re.AS
 _NAME = re.compile(rf"{PREFIX}\S+(?: \S+)*")
 # Common column headings, and Excel's `sep=,`. Any other line might be a malformed digest.
 _HEADING = re.compile(r"digest|hash|checksum|\bsha-?256\b(?!:)|^sep=", re.IGNORECASE)
+_LINE_END = re.compile(r"\r\n?|[\n\0]")  # `sha256sum -z` ends its lines with NUL.
+
+
+def has_several_lines(text: str) -> bool:
+    return sum(bool(line.strip()) for line in _LINE_END.split(text)) > 1
 
 
 def find_digests(line: str) -> list[str]:
@@ -38,7 +43,7 @@ def parse_digest_list(text: str) -> Iterator[tuple[str, bool]]:
     Headings before the first digest, comments and lines without letters or digits are skipped.
     """
     in_header = True
-    for line in re.split(r"\r\n?|\n", text):
+    for line in _LINE_END.split(text):
         if found := find_digests(line):
             in_header = False
             yield from ((digest, True) for digest in found)

@@ -35,7 +35,7 @@ from ..support.other_sites import LOCAL_COPIES, explain_pending_deletes, has_clo
 from ..support.outputs import STANDARD_OUTPUT, open_safetensors, write_npy, write_safetensors
 from ..support.reporter import Reporter
 from ..support.terminal import Row, features_to_row, name_tier, say
-from .digest_lists import find_digests, parse_digest_list
+from .digest_lists import find_digests, has_several_lines, parse_digest_list
 from .short_digests import describe_no_match, describe_refused_delete, describe_unusable
 
 if TYPE_CHECKING:
@@ -49,6 +49,7 @@ _T = TypeVar("_T")
 BATCH_DIGESTS = 32
 
 _LABEL_CHARS_MAX = 80
+_PATH_IN_LIST = "- reads digests, not paths, and so does a quoted list; pass the files as arguments, as xargs does"
 
 
 async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:
@@ -165,18 +166,17 @@ async def rm(cache: Client, arguments: argparse.Namespace) -> int:
 async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
     """Map each command-line argument to its digest, or to None if it is invalid, preserving order.
 
-    Files are hashed, directories are expanded, and `-` reads a list from standard input. Raises `InvalidValue` if the
-    result would be empty.
+    Files are hashed, directories are expanded, and `-` reads a list from standard input. An argument with several lines
+    is such a list too, unless it is a path. Raises `InvalidValue` if the result would be empty.
     """
     targets: dict[str, str | None] = {}
     found: list[str] = []
     skipped = SkippedFiles()
     for name in arguments:
         if name == STANDARD_INPUT:
-            targets |= {
-                name: _validate_digest(name) if is_valid else None
-                for name, is_valid in parse_digest_list(await read_standard_input())
-            }
+            targets |= _parse_list(await read_standard_input())
+        elif _is_list(name):
+            targets |= _parse_list(name) or {name: None}
         elif is_name(name):
             targets[name] = _validate_digest(name)
         elif found and await _is_name_of(name.strip(), found[-1]):
@@ -198,8 +198,17 @@ async def _resolve_targets(arguments: Iterable[str]) -> dict[str, str | None]:
     return targets
 
 
+def _is_list(argument: str) -> bool:
+    return has_several_lines(argument) and not os.path.lexists(argument)
+
+
+def _parse_list(text: str) -> dict[str, str | None]:
+    """Map each digest in a list to itself, and each malformed line to None."""
+    return {name: _validate_digest(name) if is_valid else None for name, is_valid in parse_digest_list(text)}
+
+
 def _select_short_digests(arguments: argparse.Namespace, targets: Mapping[str, str | None]) -> list[str]:
-    """Return the arguments that are short digests. In a list on standard input, those are damaged lines."""
+    """Return the arguments that are short digests. In a list, those are damaged lines."""
     return [name for name in arguments.digests if is_short_digest(name) and not targets.get(name, name)]
 
 
@@ -292,6 +301,8 @@ def _report_failure(
     malformed = f"expected {EXPECTED if is_name(name) else f'{DIGEST_EXPECTED}, or a file'}"
     if has_image_extension(name) and not is_name(name):
         malformed = "No such file or directory"
+    if is_file(name):  # As an argument, it would have been hashed.
+        malformed = _PATH_IN_LIST
     malformed = problems.get(name) or describe_unusable(name) or malformed
     fields = {"asked": name, field: False} | ({} if targets[name] else {"detail": malformed})
     label = name if len(name) <= _LABEL_CHARS_MAX else name[: _LABEL_CHARS_MAX - 3] + "..."

@@ -16,7 +16,7 @@ _OTHER_CHECKSUM = re.compile(r"\\?(?:[0-9a-fA-F]{32}|[0-9a-fA-F]{40}) [ *]|(?:MD
 def describe_unusable(text: str) -> str:
     """Explain why `text` was not expanded although it resembles a short digest, or return "" if it does not."""
     if is_short_digest(text):
-        return "a short digest works only as an argument of get or has; standard input needs all 64 hexadecimal digits"
+        return "a short digest works only as an argument of get or has; a list needs all 64 hexadecimal digits"
     if _TOO_SHORT_DIGEST.fullmatch(text):
         return f"expected a file or 64 hexadecimal digits; get and has also take the first {DIGITS_MIN} to {DIGITS_MAX}"
     if _OTHER_CHECKSUM.match(text):

@@ -61,3 +61,9 @@ def test_malformed_digest_is_not_mistaken_for_a_heading() -> None:
 
 def test_undecodable_bytes_are_preserved_as_in_file_names() -> None:
     assert decode_text(b"caf\xe9") == "caf\udce9"
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 50])
+def test_lines_may_end_with_nul(count: int) -> None:
+    text = decode_text(f"{A}  one.jpg\0{B}  two.jpg\0".encode() * count)
+    assert list(parse_digest_list(text)) == [(A, True), (B, True)] * count

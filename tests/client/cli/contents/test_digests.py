@@ -7,6 +7,7 @@ import json
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -132,3 +133,29 @@ async def test_md5_is_answered_with_the_kind_of_digest_and_the_use_of_names(run)
     for argument in (md5, f"{md5}  photo.jpg", f"MD5 (photo.jpg) = {md5}"):
         status, _, errors = await run("has", argument)
         assert (status != 0, "SHA-256" in errors, "put --name" in errors) == (True, True, True)
+
+
+@pytest.mark.parametrize("line", ["{digest}", "{digest}  {name}", "SHA256 ({name}) = {digest}"])
+async def test_argument_with_several_lines_counts_whole(run: Run, line: str) -> None:
+    lines = [line.format(digest=digest, name=f"{number}.jpg") for number, digest in enumerate(STORED, 1)]
+    assert (await run("rm", "\n".join(lines[:2])))[:2] == (0, f"{STORED[0]}  forgotten\n{STORED[1]}  forgotten\n")
+    status, output, _ = await run("has", "\n".join(lines))
+    assert (status, output) == (1, f"{STORED[0]}  no\n{STORED[1]}  no\n{STORED[2]}  yes  {ROOT}\n")
+
+
+async def test_malformed_line_in_an_argument_fails_the_command(run: Run) -> None:
+    status, output, errors = await run("rm", f"{STORED[0]}  1.jpg\nffff")
+    assert (status, output, errors) == (1, f"{STORED[0]}  forgotten\n", f"edgecache: ffff: {MALFORMED}\n")
+
+
+async def test_path_with_several_lines_is_no_list(run: Run, folder: Path) -> None:
+    name = f"{STORED[1]}\nphoto.jpg"
+    (folder / name).write_bytes(PHOTOS[0])
+    assert (await run("rm", name))[0] == 0
+    assert (await run("has", *STORED[:2]))[1] == f"{STORED[0]}  no\n{STORED[1]}  yes  {ROOT}\n"
+
+
+async def test_piped_paths_are_told_what_a_list_holds(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_digests, "read_standard_input", AsyncMock(return_value="./1.jpg\n./2.jpg\n"))
+    status, output, errors = await run("has", "-")
+    assert (status, output, errors.count("- reads digests, not paths"), "xargs" in errors) == (2, "", 2, True)
