@@ -10,6 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ...common.objectstore import names
+from ...common.tasks import start_call
+from ...node.peers.inconclusive import RETRY_S, InconclusiveMiss
 from ...protocol.errors import EdgeCacheError
 from ...protocol.keys import FeatureKey, SearchableKey, digest_of
 from ...protocol.label_records import record_key
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 CONCURRENCY = 8  # Of one job.
 FOREIGN_ENTRIES = 4  # Another site uploads this many per round.
 LISTINGS = 6  # Per round.
+REWRITES_MAX = 8  # Overwrites during one listing, and as many new sightings.
 ENCODED_SHARE, LABELED_SHARE, DELETED_SHARE = 0.7, 0.3, 0.05
 
 
@@ -38,7 +41,7 @@ class _Miss(EdgeCacheError):
 
 
 class Workload:
-    """Encodes, stores, labels, reads, lists and deletes entries through all devices."""
+    """Encodes, stores, labels, overwrites, reads, lists and deletes entries through all devices."""
 
     def __init__(self, site: Site, findings: Findings, rng: random.Random) -> None:
         self.retention = RetentionCheck(site, findings)
@@ -52,6 +55,9 @@ class Workload:
         self._rng = rng
         self._numbers = itertools.count()
         self._deleted: set[FeatureKey] = set()
+        self._labeled: dict[FeatureKey, Payload] = {}
+        self._unlabeled: list[FeatureKey] = []  # Only these are overwritten, because that removes a label.
+        self._overwritten: set[FeatureKey] = set()
 
     async def run(self, count: int, duration_s: float, requester: int) -> None:
         """Add `count` entries within about `duration_s`, half of them in a job on `requester`, and use the others."""
@@ -78,7 +84,21 @@ class Workload:
     async def list_anywhere(self) -> None:
         if devices := self._site.fleet.responsive_devices():
             device = self._rng.choice(devices)
-            await self._request("listing", device, partial(self.listings.check, device), Sources.can_write)
+            check = partial(self.listings.check, device)
+            listing = start_call(self._request("listing", device, check, Sources.can_write))
+            promised = self.retention.promised
+            unlabeled = [key for key in self._unlabeled if key.packed in promised]
+            labeled = [key for key in self._labeled if key.packed in promised and record_key(key).packed in promised]
+            overwrites = self._rewrite(self._overwrite, unlabeled, listing.done)
+            await asyncio.gather(listing, overwrites, self._rewrite(self._relabel, labeled, listing.done))
+
+    async def _rewrite(
+        self, write: Callable[[int, FeatureKey], Awaitable[None]], keys: list[FeatureKey], is_done: Callable[[], bool]
+    ) -> None:
+        """Call `write` with random devices and some of `keys`, until `is_done`."""
+        for key in self._rng.sample(keys, min(len(keys), REWRITES_MAX)):
+            if not is_done():
+                await write(self._rng.choice(self._site.members), key)
 
     def has_missed_uploads(self) -> bool:
         """Return whether the bucket lacks an image that was requested, even if the request did not finish."""
@@ -98,10 +118,17 @@ class Workload:
             payload = await self._encode(device, key)
         else:
             payload = await self._put(device, key)
-        if payload is not None and self._rng.random() < LABELED_SHARE:
+        if payload is None:
+            return
+        is_labeled = self._rng.random() < LABELED_SHARE
+        if is_labeled:
             await self._label(device, payload)
-        if payload is not None and self._rng.random() < DELETED_SHARE:
+        if self._rng.random() < DELETED_SHARE:
             await self._delete(device, key)
+        elif is_labeled:
+            self._labeled[key] = payload
+        else:
+            self._unlabeled.append(key)
 
     async def _encode(self, device: int, key: FeatureKey, *, is_bulk: bool = False) -> Payload | None:
         async def encode() -> Payload:
@@ -142,6 +169,37 @@ class Workload:
 
         await self._request("label", device, label, Sources.can_write)
 
+    async def _overwrite(self, device: int, key: FeatureKey) -> None:
+        async def overwrite() -> None:
+            self._overwritten.add(key)
+            self.retention.record_write_attempt(device, key.packed)
+            if not (await self._site.nodes[device].writes.put(payload_for(key))).copies:
+                raise _Miss
+            self._findings.events["overwrite"] += 1
+
+        await self._request("overwrite", device, overwrite, Sources.can_write)
+
+    async def _relabel(self, device: int, key: FeatureKey) -> None:
+        """Add a sighting, as a camera does, which overwrites the label record with a larger one."""
+        record = record_key(key).packed
+
+        async def relabel() -> None:
+            sighting = ImageLabel(camera="door", time=self._site.now())
+            while True:
+                try:
+                    is_stored = await self._site.nodes[device].labels.add(self._labeled[key], sighting)
+                    break
+                except InconclusiveMiss:  # The response has Retry-After.
+                    await asyncio.sleep(RETRY_S)
+            if not is_stored:
+                raise _Miss
+            self._findings.events["new sighting"] += 1
+
+        def is_possible(sources: Sources) -> bool:
+            return sources.can_write() and sources.can_read(record, self.retention.find_current_copies(record))
+
+        await self._request("new sighting", device, relabel, is_possible)
+
     async def _delete(self, device: int, key: FeatureKey) -> None:
         async def delete() -> None:
             self._deleted.add(key)
@@ -166,8 +224,8 @@ class Workload:
         def is_possible(sources: Sources) -> bool:
             if key in self._deleted:
                 return False
-            is_in_cloud = was_uploaded and sources.can_download()
-            return is_in_cloud or sources.can_read(key.packed, self.retention.copies[key.packed])
+            is_in_cloud = was_uploaded and key not in self._overwritten and sources.can_download()
+            return is_in_cloud or sources.can_read(key.packed, self.retention.find_current_copies(key.packed))
 
         await self._request(f"read of {key.digest.hex()[:8]}", device, read, is_possible)
 

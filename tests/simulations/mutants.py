@@ -15,7 +15,9 @@ from unittest.mock import patch
 from edgecache.node.directory.directory import Directory
 from edgecache.node.library.retention import RetentionRules
 from edgecache.node.lookup.listing.cluster_lister import ClusterLister
+from edgecache.node.ordering.snapshot import Snapshot
 from edgecache.node.ordering.write_order import WriteOrder
+from edgecache.node.peers.known_members import KnownMembers
 from edgecache.node.peers.replication.list_changes import ListChanges
 from edgecache.node.peers.replication.placement import Placement
 from edgecache.node.peers.replication.repair_requester import RepairRequester
@@ -39,6 +41,7 @@ from edgecache.simulations.consistency.checker import check_history
 from edgecache.simulations.consistency.rollouts import check_rollouts
 from edgecache.simulations.promises.checker import check_promises
 from edgecache.simulations.promises.full_disks import check_full_disks
+from edgecache.simulations.promises.listings import check_listings
 from edgecache.simulations.promises.popularity import check_popularity
 from edgecache.simulations.soak import soak
 from edgecache.simulations.world import InvariantViolation
@@ -48,6 +51,7 @@ CHECKERS = {
     "promises": check_promises,
     "history": check_history,
     "full disks": check_full_disks,
+    "listings": check_listings,
     "popularity": check_popularity,
     "rollouts": check_rollouts,
     "soak": soak,
@@ -115,6 +119,9 @@ BUGS = {
     # Listings
     "listing-ends-after-one-page": ("burst", ClusterLister, "list_page", list_first_page),
     "dead-member-is-never-missed": ("burst", Directory, "check_coverage", returning(True)),
+    "listing-heeds-later-overwrites": ("promises", Snapshot, "_is_tracked", returning(False)),
+    "lost-copies-withdraw-no-verdict": ("listings", KnownMembers, "record_loss", returning()),
+    "single-copies-count-as-recopied": ("listings", Directory, "check_second_copies", returning(True)),
 }
 
 
