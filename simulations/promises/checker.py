@@ -23,15 +23,19 @@ from .workload import Workload
 FAULTS = faults_for(Checker.PROMISES)
 
 
-def check_promises(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -> dict[str, int]:
+def check_promises(
+    seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS, *, has_rewrites: bool = True
+) -> dict[str, int]:
     """Run one random site and return its event counts.
+
+    Without `has_rewrites`, nothing is overwritten or exported, which replays the seeds of release 0.10.0.
 
     Raises:
         InvariantViolation: If a promise was broken. The message names it, and includes the seed.
     """
 
     async def run() -> dict[str, int]:
-        return await PromiseChecker(seed, faults).run(rounds)
+        return await PromiseChecker(seed, faults, has_rewrites=has_rewrites).run(rounds)
 
     return virtual_time.run(run())
 
@@ -39,13 +43,15 @@ def check_promises(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -
 class PromiseChecker:
     """Chooses the faults of one run, and checks the cluster after each round."""
 
-    def __init__(self, seed: int, faults: Sequence[str]) -> None:
+    def __init__(self, seed: int, faults: Sequence[str], *, has_rewrites: bool = True) -> None:
         self._seed = seed
         self._rng = random.Random(f"{seed}:promises")
         self._findings = Findings()
         self._site = Site(seed, self._rng, self._findings.events)
         self._rounds = Rounds(self._site, faults, self._rng)
-        self._workload = Workload(self._site, self._findings, random.Random(f"{seed}:requests"))
+        self._workload = Workload(
+            self._site, self._findings, random.Random(f"{seed}:requests"), has_rewrites=has_rewrites
+        )
 
     async def run(self, rounds: int) -> dict[str, int]:
         async with self._site.fleet.cluster:

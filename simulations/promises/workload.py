@@ -22,7 +22,7 @@ from .delivery import DeliveryCheck
 from .findings import Findings, Promise
 from .honesty import HealthCheck, ListingCheck
 from .progress import DEADLINE_S, Sources
-from .retention import RetentionCheck
+from .retention import OVERHEAD_SEGMENTS, RetentionCheck
 from .site import MODEL, payload_for
 
 if TYPE_CHECKING:
@@ -33,6 +33,8 @@ CONCURRENCY = 8  # Of one job.
 FOREIGN_ENTRIES = 4  # Another site uploads this many per round.
 LISTINGS = 6  # Per round.
 REWRITES_MAX = 8  # Overwrites during one listing, and as many new sightings.
+# A label grows to this many sightings, and so has this many slot sizes. More would take most segments of a small disk.
+SIGHTINGS_MAX, LABEL_SLOT_SIZES = 2, 4
 ENCODED_SHARE, LABELED_SHARE, DELETED_SHARE = 0.7, 0.3, 0.05
 
 
@@ -43,16 +45,18 @@ class _Miss(EdgeCacheError):
 class Workload:
     """Encodes, stores, labels, overwrites, reads, lists and deletes entries through all devices."""
 
-    def __init__(self, site: Site, findings: Findings, rng: random.Random) -> None:
-        self.retention = RetentionCheck(site, findings)
+    def __init__(self, site: Site, findings: Findings, rng: random.Random, *, has_rewrites: bool) -> None:
+        """With `has_rewrites`, entries and labels are overwritten during listings, and every other one is an export."""
+        self.retention = RetentionCheck(site, findings, LABEL_SLOT_SIZES if has_rewrites else OVERHEAD_SEGMENTS)
         self.delivery = DeliveryCheck(site, findings)
         self.health = HealthCheck(site, findings)
-        self.listings = ListingCheck(site, findings, self.retention)
+        self.listings = ListingCheck(site, findings, self.retention, has_exports=has_rewrites)
         self.images: dict[FeatureKey, bytes] = {}
         """Every image that has been or is about to be requested."""
         self._site = site
         self._findings = findings
         self._rng = rng
+        self._has_rewrites = has_rewrites
         self._numbers = itertools.count()
         self._deleted: set[FeatureKey] = set()
         self._labeled: dict[FeatureKey, Payload] = {}
@@ -85,7 +89,11 @@ class Workload:
         if devices := self._site.fleet.responsive_devices():
             device = self._rng.choice(devices)
             check = partial(self.listings.check, device)
-            listing = start_call(self._request("listing", device, check, Sources.can_write))
+            request = self._request("listing", device, check, Sources.can_write)
+            if not self._has_rewrites:
+                await request
+                return
+            listing = start_call(request)
             promised = self.retention.promised
             unlabeled = [key for key in self._unlabeled if key.packed in promised]
             labeled = [key for key in self._labeled if key.packed in promised and record_key(key).packed in promised]
@@ -180,11 +188,12 @@ class Workload:
         await self._request("overwrite", device, overwrite, Sources.can_write)
 
     async def _relabel(self, device: int, key: FeatureKey) -> None:
-        """Add a sighting, as a camera does, which overwrites the label record with a larger one."""
+        """Add or extend a sighting, as a camera does, which overwrites the label record."""
         record = record_key(key).packed
 
         async def relabel() -> None:
-            sighting = ImageLabel(camera="door", time=self._site.now())
+            hour = self._rng.randrange(SIGHTINGS_MAX)
+            sighting = ImageLabel(camera="door", time=3600 * hour + 1 + self._site.now() / 1000)
             while True:
                 try:
                     is_stored = await self._site.nodes[device].labels.add(self._labeled[key], sighting)
