@@ -81,15 +81,6 @@ class GatedVit(nn.Module):
         """The fraction of blocks executed, averaged over all images so far."""
         return sum(self.run_counts) / (self.images * len(self.run_counts)) if self.images else 1.0
 
-    def find_static_skips(self, rate_max: float = 0.05) -> tuple[int, ...]:
-        """Return the blocks that ran for at most the fraction `rate_max` of the images.
-
-        Pass the result as `Shortcuts.skip` for runtimes that cannot branch.
-        """
-        return tuple(
-            index for index, ran in enumerate(self.run_counts) if self.images and ran <= rate_max * self.images
-        )
-
 
 def train_gates(
     gated: GatedVit, pixels: Tensor, target: Tensor, *, penalty: float, steps: int, generator: torch.Generator

@@ -20,10 +20,3 @@ def measure_detail_bits(pixels: NDArray[np.float32]) -> float:
     counts, _ = np.histogram(differences.clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
     probabilities = counts[counts > 0] / counts.sum()
     return float(-(probabilities * np.log2(probabilities)).sum()) + 0.0  # Adding 0.0 avoids -0.0.
-
-
-def measure_level_bits(pixels: NDArray[np.float32]) -> float:
-    """Return the entropy in bits of the gray levels. This conventional metric is kept for comparison."""
-    counts, _ = np.histogram(pixels.mean(axis=0).clip(-_RANGE, _RANGE), _BINS, (-_RANGE, _RANGE))
-    probabilities = counts[counts > 0] / counts.sum()
-    return float(-(probabilities * np.log2(probabilities)).sum()) + 0.0

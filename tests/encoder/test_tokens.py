@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from edgecache.encoder.shortcuts import merging, pruning
-from edgecache.encoder.shortcuts.detail import measure_detail_bits, measure_level_bits
+from edgecache.encoder.shortcuts.detail import measure_detail_bits
 from edgecache.encoder.shortcuts.resolution import ImageDownsampler, TokenUpsampler
 
 
@@ -87,4 +87,3 @@ def test_detail_is_zero_for_flat_image_and_high_for_noise() -> None:
     slope = np.linspace(-2, 2, 32, dtype=np.float32)[None, :, None].repeat(3, 0).repeat(32, 2)
     assert measure_detail_bits(flat) == 0
     assert measure_detail_bits(slope) < 1.2 < measure_detail_bits(noise)
-    assert measure_level_bits(slope) > 4  # This is why the entropy of the levels alone is not enough.

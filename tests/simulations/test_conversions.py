@@ -99,7 +99,7 @@ async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
                 assert found is not None
                 assert (found.source, found.converted_from) == (Source.MEMORY, OLD.known.identity)
                 assert 0.95 < found.payload.fidelity <= 0.97
-                assert found.to_features().converted_from == "modelled@1"
+                assert str(found.converted_from) == "modelled@1"
                 assert key(image).packed not in node.store
         assert node.stats.converted == 2 * len(IMAGES)
         assert await read_batch(node, [key(image) for image in IMAGES]) == {}

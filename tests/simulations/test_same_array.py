@@ -46,7 +46,7 @@ def test_every_path_gives_an_image_the_same_array(
                 if (found := await task) is not None:
                     assert found.payload.data == expected[image].data
                     assert np.array_equal(found.payload.array(), expected[image].array())
-                    assert found.to_features().key == c.key(image)
+                    assert found.payload.key == c.key(image)
             for member in c.nodes:  # Every stored entry must also be correct.
                 for entry in member.store.memory:
                     assert entry.data == next(p.data for p in expected.values() if p.key == entry.key)

@@ -22,7 +22,6 @@ def test_untrained_gates_preserve_output(tiny_model: VisionTransformer, sample_i
         assert torch.equal(gated(pixels), tiny_model(pixels))
         assert torch.allclose(gated.forward_with_gates(pixels)[0], tiny_model(pixels), atol=1e-5)
     assert gated.activation_rate == 1.0
-    assert gated.find_static_skips() == ()
 
 
 def test_closed_gate_skips_block(tiny_model: VisionTransformer, sample_images: Array) -> None:
@@ -33,7 +32,7 @@ def test_closed_gate_skips_block(tiny_model: VisionTransformer, sample_images: A
         assert torch.allclose(gated(pixels), expected, atol=1e-6)
         assert torch.allclose(gated.forward_with_gates(pixels)[0], expected, atol=1e-5)
     assert gated.activation_rate == 0.75
-    assert gated.find_static_skips() == (2,)
+    assert gated.run_counts[2] == 0
 
 
 def test_gates_are_evaluated_per_image(tiny_model: VisionTransformer, sample_images: Array) -> None:
