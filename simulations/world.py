@@ -235,7 +235,7 @@ class World:
         found, failure = None, None
         self.record.presence[index] = self._presence.start_request(key.packed)
         try:
-            found = await node.lookup.get(key, key.digest + self._image_padding, stream=CLIENT_STREAM)
+            found = await node.lookup.find_and_count(key, key.digest + self._image_padding, stream=CLIENT_STREAM)
         except EncoderUnavailable:
             pass
         except Exception as error:  # Report every error together with the seed.

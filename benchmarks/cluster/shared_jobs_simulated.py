@@ -51,7 +51,7 @@ async def put_folder(cluster: Cluster, device: int, count: int, *, nbytes: int =
     async def put(number: int) -> None:
         image = (b"%s %d" % (name, number)).ljust(nbytes)
         key, began, size = cluster.key(image), now(), window.size
-        found = await asyncio.wait_for(lookup.get(key, image, is_bulk=True), TIMEOUT_S)
+        found = await asyncio.wait_for(lookup.find_and_count(key, image, is_bulk=True), TIMEOUT_S)
         assert found.payload.key == key
         expected_s = (now() - began) * window.size / size
         window.adapt(lookup.misses.suggest_window(key.encoder.digest), timeout_share=expected_s / TIMEOUT_S)

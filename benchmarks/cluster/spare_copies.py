@@ -47,7 +47,7 @@ async def measure_hits(fill: float, *, is_skewed: bool, has_rule: bool) -> tuple
         are_local = []
         reads = rng.choices(keys, weights, k=READS_PER_ENTRY * DEVICES * len(keys))
         for node, key in zip(itertools.cycle(cluster.nodes), reads):
-            found = await node.lookup.get(key)
+            found = await node.lookup.find_and_count(key)
             are_local.append(found is not None and found.source is not Source.PEER)
             await asyncio.sleep(0.005)
         are_kept = [any(key.packed in node.store for node in cluster.nodes) for key in keys]

@@ -123,7 +123,7 @@ async def measure(fault: Fault, seed: int, gets: int, encode_s: float, waits: Wa
 async def _get(cluster: Cluster, model: FeatureModel, index: int, image: bytes) -> tuple[Source, float]:
     loop = asyncio.get_running_loop()
     started = loop.time()
-    found = await cluster.nodes[index].lookup.get(cluster.key(image), image)
+    found = await cluster.nodes[index].lookup.find_and_count(cluster.key(image), image)
     assert found is not None
     assert model.matches(found.payload, cluster.key(image).digest)
     return found.source, loop.time() - started

@@ -44,7 +44,7 @@ async def _measure_written_bytes(seconds: int, repeat_every: int, *, spares_disk
 
         async def request(number: int) -> None:
             image = b"picture %d" % number
-            await node.lookup.get(FeatureKey(digest_of(image), encoder.known.identity), image)
+            await node.lookup.find_and_count(FeatureKey(digest_of(image), encoder.known.identity), image)
 
         for second in range(seconds):
             await request(second)

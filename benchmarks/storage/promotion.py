@@ -37,7 +37,7 @@ ENTRY_BYTES = ENTRY.nbytes + ENTRY_OVERHEAD_BYTES
 async def replay(node: LocalNode, images: list[int]) -> Counter[Source]:
     hits: Counter[Source] = Counter()
     for count, key in enumerate(map(numbered_key, images)):
-        if (found := await node.lookup.get(key)) is None:
+        if (found := await node.lookup.find_and_count(key)) is None:
             node.store.put(ENTRY.with_key(key), is_new=True)
         else:
             hits[found.source] += 1

@@ -99,7 +99,7 @@ async def request_from_tiers(node: Node, key: FeatureKey) -> bool:
 
 
 async def request_from_cluster(node: Node, key: FeatureKey) -> bool:
-    if await node.lookup.get(key) is not None:
+    if await node.lookup.find_and_count(key) is not None:
         return True
     await node.writes.put(ENTRY.with_key(key), is_fill=True)
     return False

@@ -165,7 +165,7 @@ class _Rollout:
     async def _encode(self, device: int, query: FeatureQuery, image: bytes) -> Payload | None:
         node = self._cluster.nodes[device]
         encoder = await node.encoder_selector.resolve_for_image(query)
-        found = await node.lookup.get(query.key(digest_of(image), encoder), image, stream=STREAM)
+        found = await node.lookup.find_and_count(query.key(digest_of(image), encoder), image, stream=STREAM)
         return None if found is None else found.payload
 
     async def _put(self, device: int, query: FeatureQuery, image: bytes) -> Payload:

@@ -41,7 +41,7 @@ async def _run(seed: int) -> dict[str, int]:
             await reader.writes.put(payload_for(key), is_fill=True)
         while min(disk.evictions for disk in disks.values()) < DISK_ENTRIES / 2:
             for key in popular:
-                await reader.lookup.get(key)
+                await reader.lookup.find_and_count(key)
             for _ in range(FRAMES_PER_S):
                 frame = payload_for(numbered_key(rng.getrandbits(48), MODEL))
                 await replicas[0].writes.put(frame, is_fill=True)

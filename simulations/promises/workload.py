@@ -142,7 +142,7 @@ class Workload:
         async def encode() -> Payload:
             started_at = self._site.now()
             self.retention.record_write_attempt(device, key.packed)
-            found = await self._site.nodes[device].lookup.get(key, self.images[key], is_bulk=is_bulk)
+            found = await self._site.nodes[device].lookup.find_and_count(key, self.images[key], is_bulk=is_bulk)
             assert found is not None
             self._findings.events["delegated image"] += found.was_delegated
             return self._record_write(device, found.payload, started_at)

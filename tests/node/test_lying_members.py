@@ -112,7 +112,7 @@ async def test_invalid_payload_disconnects_peer_and_tries_next_replica(lie: str)
         key = _key_routed_to(node, "liar")
         expected = payloads.encode(np.full((2, 3), 7.5, np.float32), key)
         truth[key.packed] = bytes(expected.data)
-        found = await node.lookup.get(key)
+        found = await node.lookup.find_and_count(key)
         assert liar.requested_keys == [key.packed]
         assert found is not None
         assert (found.source, found.node) == (Source.PEER, "honest")
@@ -135,11 +135,11 @@ async def test_invalid_payloads_from_all_replicas_cause_miss_or_encode() -> None
         await until(lambda: node.roster.connections.nodes() == ["liar"])
         node.persistence.mark_caught_up()  # The liar is the only peer.
         image = b"a photograph"
-        assert await node.lookup.get(FeatureKey(digest_of(image), IDENTITY)) is None
+        assert await node.lookup.find_and_count(FeatureKey(digest_of(image), IDENTITY)) is None
         await until(lambda: liar.closed == 1)
         await until(lambda: node.roster.connections.nodes() == ["liar"])  # The node redials the peer.
         key = FeatureKey(digest_of(image), encoder.known.identity)
-        found = await node.lookup.get(key, image)
+        found = await node.lookup.find_and_count(key, image)
         assert found is not None
         assert found.source is Source.ENCODER
         expected = payloads.encode(await encoder.encode(image), key)

@@ -27,7 +27,7 @@ from .secondary_encoders import SECOND, THIRD, Model, broken
 async def encode(node, image, name=None, version=None):
     """Encode `image` as a request does, and return the identity of its features."""
     encoder = await node.encoder_selector.resolve_for_image(FeatureQuery(encoder=name, version=version))
-    return (await node.lookup.get(FeatureKey(digest_of(image), encoder), image)).payload.key.encoder
+    return (await node.lookup.find_and_count(FeatureKey(digest_of(image), encoder), image)).payload.key.encoder
 
 
 def now():

@@ -28,7 +28,7 @@ IMAGES = [f"image {number}".encode() for number in range(40)]
 
 
 async def encoded_on(node: Node, cluster: Cluster, image: bytes) -> FoundFeatures:
-    found = await node.lookup.get(cluster.key(image), image)
+    found = await node.lookup.find_and_count(cluster.key(image), image)
     assert found is not None
     return found
 
@@ -60,7 +60,7 @@ async def test_every_node_serves_by_digest_after_one_encode() -> None:
             encoded = await encoded_on(cluster.nodes[0], cluster, image)
             assert encoded.source is Source.ENCODER
             for node in cluster.nodes:
-                found = await node.lookup.get(cluster.key(image))
+                found = await node.lookup.find_and_count(cluster.key(image))
                 assert found is not None
                 assert found.source in (Source.MEMORY, Source.PEER)
                 assert np.array_equal(found.payload.array(), encoded.payload.array())
@@ -72,7 +72,7 @@ async def test_peer_hit_is_cached_in_memory() -> None:
     async with Cluster(4, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         requester = next(node for node in cluster.nodes if key.packed not in node.store)
-        first, second = await requester.lookup.get(key), await requester.lookup.get(key)
+        first, second = await requester.lookup.find_and_count(key), await requester.lookup.find_and_count(key)
         assert first is not None
         assert second is not None
         assert (first.source, second.source) == (Source.PEER, Source.MEMORY)
@@ -83,7 +83,7 @@ async def test_peer_hit_is_cached_in_memory() -> None:
 @in_virtual_time
 async def test_miss_returns_none() -> None:
     async with Cluster(3) as cluster:
-        assert await cluster.nodes[0].lookup.get(cluster.key(b"never seen")) is None
+        assert await cluster.nodes[0].lookup.find_and_count(cluster.key(b"never seen")) is None
         assert cluster.nodes[0].stats.misses == 1
 
 
@@ -112,7 +112,7 @@ async def test_local_request_contacts_no_peers() -> None:
     async with Cluster(3, copies=1) as cluster:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         requester = next(node for node in cluster.nodes if key.packed not in node.store)
-        assert await requester.lookup.get(key, scope=LookupScope.LOCAL) is None
+        assert await requester.lookup.find_and_count(key, scope=LookupScope.LOCAL) is None
 
 
 @in_virtual_time
@@ -120,8 +120,8 @@ async def test_low_fidelity_features_are_reencoded() -> None:
     async with Cluster(2) as cluster:
         coarse = await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         key = coarse.payload.key
-        assert await cluster.nodes[1].lookup.get(key, min_fidelity=0.9999999) is None
-        fine = await cluster.nodes[1].lookup.get(key, IMAGES[0], min_fidelity=0.9999999)
+        assert await cluster.nodes[1].lookup.find_and_count(key, min_fidelity=0.9999999) is None
+        fine = await cluster.nodes[1].lookup.find_and_count(key, IMAGES[0], min_fidelity=0.9999999)
         assert fine is not None
         assert coarse.payload.fidelity < 0.9999999 <= fine.payload.fidelity
 
@@ -147,8 +147,8 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
         key = coarse.payload.key
         owner = next(node for node in cluster.nodes if node.id == node.ring().holders(key.packed)[0])
         requester = next(node for node in cluster.nodes if node is not owner)
-        assert await requester.lookup.get(key) is not None
-        fine = await owner.lookup.get(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)
+        assert await requester.lookup.find_and_count(key) is not None
+        fine = await owner.lookup.find_and_count(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)
         assert fine is not None
         assert key in await read_batch(requester, [key], min_fidelity=0.9)
         batch = await read_batch(requester, [key], min_fidelity=0.9999999)
@@ -199,7 +199,7 @@ def test_a_hanging_member_does_not_delay_a_new_encoder(idle_s: float, limit_s: f
 async def test_a_bad_image_is_the_callers_error_only() -> None:
     async with Cluster(2) as cluster:
         with pytest.raises(UndecodableImage):
-            await cluster.nodes[0].lookup.get(cluster.key(b""), b"")
+            await cluster.nodes[0].lookup.find_and_count(cluster.key(b""), b"")
         assert (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).source is Source.ENCODER
 
 
@@ -210,11 +210,11 @@ async def test_a_node_without_an_encoder_serves_features_of_others() -> None:
 
     async with Cluster(3, encoder=encoder, delegate=DelegationPolicy.NEVER) as cluster:
         await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
-        found = await cluster.nodes[1].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
+        found = await cluster.nodes[1].lookup.find_and_count(cluster.key(IMAGES[0]), IMAGES[0])
         assert found is not None
         assert found.source is not Source.ENCODER
         with pytest.raises(EncoderUnavailable, match="does not run"):
-            await cluster.nodes[1].lookup.get(cluster.key(IMAGES[1]), IMAGES[1])
+            await cluster.nodes[1].lookup.find_and_count(cluster.key(IMAGES[1]), IMAGES[1])
 
 
 @in_virtual_time
@@ -225,7 +225,7 @@ async def test_external_features_are_shared_without_encoder() -> None:
         await asyncio.sleep(3)
         for node in cluster.nodes:
             assert node.versions.resolver.resolve(None, None) == external.key.encoder
-            found = await node.lookup.get(external.key)
+            found = await node.lookup.find_and_count(external.key)
             assert found is not None
             assert np.array_equal(found.payload.array(), external.array())
 
@@ -236,11 +236,11 @@ async def test_a_second_put_replaces_old_features_on_every_node() -> None:
         old, new = external_payload(IMAGES[0], 1.0), external_payload(IMAGES[0], 2.0)
         await cluster.nodes[0].writes.put(old)
         for node in cluster.nodes:
-            await node.lookup.get(old.key)  # Every node now has a copy.
+            await node.lookup.find_and_count(old.key)  # Every node now has a copy.
         await asyncio.sleep(0.1)
         await cluster.nodes[3].writes.put(new)
         for node in cluster.nodes:
-            found = await node.lookup.get(new.key)
+            found = await node.lookup.find_and_count(new.key)
             assert found is not None
             assert found.payload.array()[0, 0] == 2.0
 
@@ -251,11 +251,11 @@ async def test_delete_propagates_to_all_nodes() -> None:
         key = (await encoded_on(cluster.nodes[0], cluster, IMAGES[0])).payload.key
         kept = (await encoded_on(cluster.nodes[0], cluster, IMAGES[1])).payload.key
         for node in cluster.nodes:
-            await node.lookup.get(key)
-            await node.lookup.get(kept)
+            await node.lookup.find_and_count(key)
+            await node.lookup.find_and_count(kept)
         await asyncio.sleep(0.1)
         assert await cluster.nodes[2].writes.delete([key.digest]) == 4
-        assert [await node.lookup.get(key) for node in cluster.nodes] == [None] * 4
+        assert [await node.lookup.find_and_count(key) for node in cluster.nodes] == [None] * 4
         assert replica_count(cluster, kept) == 4
 
 
@@ -319,7 +319,7 @@ def test_acknowledged_features_survive_node_crash(seed: int) -> None:
             for node in cluster.nodes[1:]:
                 for result in results:
                     started_at = loop.time()
-                    found = await node.lookup.get(result.payload.key)
+                    found = await node.lookup.find_and_count(result.payload.key)
                     assert found is not None, f"seed {seed}"
                     assert np.array_equal(found.payload.array(), result.payload.array())
                     assert loop.time() - started_at < 1.0, f"seed {seed}"
@@ -335,7 +335,7 @@ async def test_a_hanging_member_costs_one_short_wait() -> None:
         loop = asyncio.get_running_loop()
         for result in results:
             started_at = loop.time()
-            assert await cluster.nodes[2].lookup.get(result.payload.key) is not None
+            assert await cluster.nodes[2].lookup.find_and_count(result.payload.key) is not None
             assert loop.time() - started_at < 0.1
         frozen = cluster.nodes[2].membership.get(cluster.nodes[1].id)
         assert frozen is not None
@@ -362,7 +362,7 @@ async def test_leaving_node_hands_off_unreplicated_entries() -> None:
             await asyncio.sleep(1)
         assert [m.state for m in cluster.nodes[3].membership.all()].count(MemberState.LEFT) == 2
         for result in results:
-            assert await cluster.nodes[3].lookup.get(result.payload.key) is not None
+            assert await cluster.nodes[3].lookup.find_and_count(result.payload.key) is not None
 
 
 @in_virtual_time
@@ -456,5 +456,5 @@ async def test_a_peers_features_of_another_shape_are_refused() -> None:
         key = cluster.key(IMAGES[0])
         wrong = payloads.encode(np.ones((3, 3), np.float32), key)
         cluster.nodes[1].store.put(wrong)
-        assert await cluster.nodes[0].lookup.get(key) is None
+        assert await cluster.nodes[0].lookup.find_and_count(key) is None
         assert not cluster.nodes[0].local_writer.store_replica(wrong, age_s=0.0)

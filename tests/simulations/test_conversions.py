@@ -60,7 +60,7 @@ class Device:
 
     async def filled(self) -> None:
         for image in IMAGES:
-            await self.cluster.nodes[0].lookup.get(self.cluster.key(image), image)
+            await self.cluster.nodes[0].lookup.find_and_count(self.cluster.key(image), image)
 
     async def upgraded(self) -> Node:
         """Upgrade the first device to version 2 and return its node. Memory is preserved, as if restored from disk."""
@@ -94,7 +94,7 @@ async def test_converted_features_are_served_by_digest_but_not_stored() -> None:
         node = await device.upgraded()
         for _ in range(2):
             for image in IMAGES:
-                found = await node.lookup.get(key(image))
+                found = await node.lookup.find_and_count(key(image))
                 assert is_exact(found, image)
                 assert found is not None
                 assert (found.source, found.converted_from) == (Source.MEMORY, OLD.known.identity)
@@ -113,8 +113,8 @@ async def test_old_features_are_not_served_without_good_conversion() -> None:
         async with device.cluster:
             await device.filled()
             node = await device.upgraded()
-            assert await node.lookup.get(key(IMAGES[0]), min_fidelity=fidelity) is None
-            found = await node.lookup.get(key(IMAGES[0]), IMAGES[0], min_fidelity=fidelity)
+            assert await node.lookup.find_and_count(key(IMAGES[0]), min_fidelity=fidelity) is None
+            found = await node.lookup.find_and_count(key(IMAGES[0]), IMAGES[0], min_fidelity=fidelity)
             assert found is not None
             assert (found.source, found.converted_from) == (Source.ENCODER, None)
             assert bool(conversions) == any(p.key.encoder == OLD.known.identity for p in node.store.memory)
@@ -129,15 +129,15 @@ def test_second_request_triggers_immediate_encode(with_image: bool) -> None:
             await device.filled()
             node = await device.upgraded()
             started_at = asyncio.get_running_loop().time()
-            first = await node.lookup.get(key(IMAGES[0]), IMAGES[0])
+            first = await node.lookup.find_and_count(key(IMAGES[0]), IMAGES[0])
             assert first is not None
             assert first.converted_from is not None
             assert asyncio.get_running_loop().time() - started_at < 0.05, "the response must be faster than an encode"
-            second = await node.lookup.get(key(IMAGES[0]), IMAGES[0] if with_image else None)
+            second = await node.lookup.find_and_count(key(IMAGES[0]), IMAGES[0] if with_image else None)
             assert is_exact(second, IMAGES[0])
             assert second is not None
             assert (second.source, second.converted_from) == (Source.ENCODER, None)
-            third = await node.lookup.get(key(IMAGES[0]))
+            third = await node.lookup.find_and_count(key(IMAGES[0]))
             assert third is not None
             assert (third.source, third.converted_from) == (Source.MEMORY, None)
 
@@ -151,16 +151,16 @@ async def test_idle_encoder_replaces_newest_conversions_first() -> None:
         await device.filled()
         node = await device.upgraded()
         for image in IMAGES:
-            assert (await node.lookup.get(key(image), image)).converted_from is not None  # type: ignore[union-attr]
+            assert (await node.lookup.find_and_count(key(image), image)).converted_from is not None  # type: ignore[union-attr]
         assert encoded(device) == []
         await asyncio.sleep(1.5)
-        await node.lookup.get(key(b"another"), b"another")  # Another request needs the encoder.
+        await node.lookup.find_and_count(key(b"another"), b"another")  # Another request needs the encoder.
         await asyncio.sleep(1.5)
         assert encoded(device) == [b"another"]
         await asyncio.sleep(3)
         assert encoded(device) == [b"another", *reversed(IMAGES)]
         for image in IMAGES:
-            found = await node.lookup.get(key(image))
+            found = await node.lookup.find_and_count(key(image))
             assert is_exact(found, image)
             assert found is not None
             assert found.converted_from is None
@@ -178,12 +178,12 @@ async def test_converted_result_is_not_shared_and_completes_no_lease() -> None:
         await cluster.wait_until(cluster.membership_converged)
         loop = asyncio.get_running_loop()
         for image in IMAGES:
-            found = await node.lookup.get(key(image), image)
+            found = await node.lookup.find_and_count(key(image), image)
             assert found is not None
             assert found.converted_from is not None
             assert not any(key(image).packed in other.store for other in cluster.nodes)
             started_at = loop.time()
-            result = await cluster.nodes[1].lookup.get(key(image), image)
+            result = await cluster.nodes[1].lookup.find_and_count(key(image), image)
             assert result is not None
             assert (result.source, result.converted_from) == (Source.ENCODER, None)
             assert loop.time() - started_at < 1.2 * 0.06 + 0.01, "the request must not wait for a lease"
@@ -196,10 +196,10 @@ async def test_deleted_features_are_not_converted() -> None:
         await device.filled()
         node = await device.upgraded()
         await node.writes.delete([digest_of(IMAGES[0])])
-        assert await node.lookup.get(key(IMAGES[0])) is None
+        assert await node.lookup.find_and_count(key(IMAGES[0])) is None
         await node.writes.delete([key(IMAGES[1]).packed])
-        assert await node.lookup.get(key(IMAGES[1])) is None
-        assert (await node.lookup.get(key(IMAGES[2]))).converted_from == OLD.known.identity
+        assert await node.lookup.find_and_count(key(IMAGES[1])) is None
+        assert (await node.lookup.find_and_count(key(IMAGES[2]))).converted_from == OLD.known.identity
 
 
 @in_virtual_time
@@ -217,7 +217,7 @@ async def test_old_features_on_disk_are_converted() -> None:
         assert node.store.disk is not None
         for image in IMAGES:
             node.store.memory.remove(FeatureKey(digest_of(image), OLD.known.identity).packed)
-        found = await node.lookup.get(key(IMAGES[0]), scope=LookupScope.LOCAL)
+        found = await node.lookup.find_and_count(key(IMAGES[0]), scope=LookupScope.LOCAL)
         assert is_exact(found, IMAGES[0])
         assert found is not None
         assert found.source is Source.DISK
@@ -229,6 +229,6 @@ async def test_caller_can_opt_out_of_conversion() -> None:
     async with device.cluster:
         await device.filled()
         node = await device.upgraded()
-        found = await node.lookup.get(key(IMAGES[0]), IMAGES[0], allow_conversion=False)
+        found = await node.lookup.find_and_count(key(IMAGES[0]), IMAGES[0], allow_conversion=False)
         assert found is not None
         assert (found.source, found.converted_from) == (Source.ENCODER, None)

@@ -56,7 +56,7 @@ async def test_only_puts_after_delete_survive() -> None:
         await asyncio.sleep(30)
         assert {"n0", "n1"} <= set(holders(cluster, make_payload(2.0).key))
         for node in cluster.nodes:
-            found = await node.lookup.get(make_payload(2.0).key)
+            found = await node.lookup.find_and_count(make_payload(2.0).key)
             assert found is not None
             assert found.payload.array()[0, 0] == 2.0
 
@@ -66,7 +66,7 @@ async def test_deleted_entry_from_stale_peer_is_rejected() -> None:
     async with Cluster(2, encoder=lambda index: None) as cluster:
         cluster.nodes[1].store.put(make_payload(1.0))
         cluster.nodes[0].order.record([(digest_of(IMAGE), 7, 1)])
-        assert await cluster.nodes[0].lookup.get(make_payload(1.0).key) is None
+        assert await cluster.nodes[0].lookup.find_and_count(make_payload(1.0).key) is None
         assert await read_batch(cluster.nodes[0], [make_payload(1.0).key]) == {}
 
 
@@ -83,7 +83,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
         node = await cluster.restart(2)
         seen = set()
         for _ in range(50):
-            seen.add(await node.lookup.get(make_payload(1.0).key, scope=LookupScope.LOCAL))
+            seen.add(await node.lookup.find_and_count(make_payload(1.0).key, scope=LookupScope.LOCAL))
             await asyncio.sleep(0.1)
         assert seen == {None}, "deleted features must never be served"
         assert holders(cluster, make_payload(1.0).key) == []
@@ -93,7 +93,7 @@ async def test_a_restarted_node_drops_removed_features_from_its_disk() -> None:
         await cluster.crash(2)
         node = await cluster.restart(2)
         await asyncio.sleep(5)
-        found = await node.lookup.get(make_payload(2.0).key, scope=LookupScope.LOCAL)
+        found = await node.lookup.find_and_count(make_payload(2.0).key, scope=LookupScope.LOCAL)
         assert found is not None
 
 
@@ -130,7 +130,7 @@ def test_nodes_converge_after_random_partitions_and_deletes(seed: int) -> None:
             assert len({node.order.tombstones.checksum for node in cluster.nodes}) == 1, f"seed {seed}"
             for node in cluster.nodes:
                 for image in images:
-                    found = await node.lookup.get(make_payload(0, image).key)
+                    found = await node.lookup.find_and_count(make_payload(0, image).key)
                     assert (found is None) == (last[image] == "removed"), f"seed {seed}"
                     assert found is None or found.payload.array()[0, 0] == 7.0, f"seed {seed}"
 

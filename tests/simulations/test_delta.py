@@ -41,7 +41,7 @@ async def fetch_stream(cluster: Cluster, entries: Sequence[Payload]) -> int:
         cluster.nodes[0].store.put(entry)
     requester = cluster.nodes[1]
     for entry in entries:
-        found = await requester.lookup.get(entry.key, stream="camera")
+        found = await requester.lookup.find_and_count(entry.key, stream="camera")
         assert found is not None
         assert found.source is Source.PEER
         assert found.payload.data == entry.data

@@ -147,7 +147,7 @@ def test_replica_is_located_through_directory() -> None:
                 assert cluster.nodes[index].store.put(entry)
             await cluster.wait_until(cluster.directories_converged, 30.0)
             requests = _requests_of(cluster)
-            found = await cluster.nodes[0].lookup.get(entry.key)
+            found = await cluster.nodes[0].lookup.find_and_count(entry.key)
             assert found is not None
             assert found.node in ("n2", "n3")
             assert requests == [("n1", "Get"), (found.node, "Get")]
@@ -158,10 +158,10 @@ def test_replica_is_located_through_directory() -> None:
             for index in (0, 2, 3):
                 cluster.nodes[index].store.remove(entry.key.packed)
             requests.clear()
-            assert await cluster.nodes[4].lookup.get(entry.key) is None
+            assert await cluster.nodes[4].lookup.find_and_count(entry.key) is None
             assert sorted(requests)[:1] + sorted(requests)[-2:] == [("n1", "Get"), ("n2", "Get"), ("n3", "Get")]
             requests.clear()
-            assert await cluster.nodes[4].lookup.get(entry.key) is None
+            assert await cluster.nodes[4].lookup.find_and_count(entry.key) is None
             assert requests == [("n1", "Get")]
             await cluster.wait_until(cluster.directories_converged, 30.0)
 
@@ -201,7 +201,7 @@ def test_truncated_key_list_causes_no_false_miss(monkeypatch: pytest.MonkeyPatch
                 holder.store.remove(_features(number).key.packed)
             await asyncio.sleep(10.0)
             assert list(reader.peers.unsynced_peers()) == [holder.id]
-            assert all([await reader.lookup.get(_features(number).key) for number in range(51, 60)])
+            assert all([await reader.lookup.find_and_count(_features(number).key) for number in range(51, 60)])
             if is_sender:
                 await cluster.wait_until(cluster.directories_converged, 2 * key_lister.RECHECK_S)
                 assert not reader.peers.unsynced_peers()

@@ -81,13 +81,13 @@ async def test_peer_that_is_three_times_as_fast_as_the_encoder_serves_the_result
             (owner,) = reader.ring().holders(cluster.key(image).packed)
             images[owner].append(image)
         for image in images[reader.id][:3]:  # The node times its encoder.
-            await reader.lookup.get(cluster.key(image), image)
+            await reader.lookup.find_and_count(cluster.key(image), image)
 
         sources = []
         for image in images[holder.id][:FETCHES]:
             await holder.writes.put(create_entry(model, image))
             await asyncio.sleep(3)
-            found = await reader.lookup.get(cluster.key(image), image)
+            found = await reader.lookup.find_and_count(cluster.key(image), image)
             assert model.matches(found.payload, digest_of(image))
             sources.append(str(found.source))
         assert sources == ["peer"] * FETCHES

@@ -34,7 +34,7 @@ def test_peer_crash_during_transfer_causes_no_error(seed: int) -> None:
             await asyncio.sleep(1)
             holders = [index for index in range(4) if payload.key.packed in cluster.nodes[index].store]
             requester = next(index for index in range(4) if index not in holders)
-            get_task = asyncio.ensure_future(cluster.nodes[requester].lookup.get(payload.key))
+            get_task = asyncio.ensure_future(cluster.nodes[requester].lookup.find_and_count(payload.key))
             await asyncio.sleep(0.03)
             assert not get_task.done()
             first = next(index for index in holders if cluster.nodes[index].stats.bytes_out)  # This holder is sending.
@@ -53,13 +53,13 @@ async def test_encoder_takes_over_when_last_replica_dies() -> None:
     encoder = ModeledEncoder(tokens=2000, dim=1000)
     async with Cluster(2, copies=1, encoder=lambda index: encoder) as cluster:
         key = cluster.key(IMAGE)
-        found = await cluster.nodes[1].lookup.get(key, IMAGE)
+        found = await cluster.nodes[1].lookup.find_and_count(key, IMAGE)
         assert found is not None
         for node in cluster.nodes:
             if node.name != "n1":
                 node.store.remove(key.packed)
         cluster.nodes[1].store.put(found.payload)
-        get_task = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
+        get_task = asyncio.ensure_future(cluster.nodes[0].lookup.find_and_count(key, IMAGE))
         await asyncio.sleep(0.005)
         await cluster.crash(1)
         result = await get_task
@@ -84,10 +84,10 @@ def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
             ring_changes = sum(node.membership.version - before[node.name] for node in cluster.nodes)
             assert MemberState.DEAD not in seen
             assert ring_changes == 0, "the ring did not change"
-            result = await cluster.nodes[0].lookup.get(cluster.key(IMAGE), IMAGE)
+            result = await cluster.nodes[0].lookup.find_and_count(cluster.key(IMAGE), IMAGE)
             assert result is not None
             for node in cluster.nodes:
-                assert await node.lookup.get(cluster.key(IMAGE)) is not None
+                assert await node.lookup.find_and_count(cluster.key(IMAGE)) is not None
 
     scenario()
 
@@ -96,7 +96,7 @@ def test_one_way_partition_marks_no_node_dead(seed: int) -> None:
 async def test_features_invalidated_in_flight_are_not_stored() -> None:
     async with Cluster(3) as cluster:
         key = cluster.key(IMAGE)
-        encoding = asyncio.ensure_future(cluster.nodes[0].lookup.get(key, IMAGE))
+        encoding = asyncio.ensure_future(cluster.nodes[0].lookup.find_and_count(key, IMAGE))
         await asyncio.sleep(0.03)
         await cluster.nodes[1].invalidator.invalidate("modelled", "2", immediately=True)
         await encoding
@@ -110,7 +110,7 @@ async def test_late_response_with_outdated_version_is_not_stored() -> None:
         payload = large()
         await cluster.nodes[0].writes.put(payload)
         requester = next(node for node in cluster.nodes if payload.key.packed not in node.store)
-        get_task = asyncio.ensure_future(requester.lookup.get(payload.key))
+        get_task = asyncio.ensure_future(requester.lookup.find_and_count(payload.key))
         await asyncio.sleep(0.03)
         assert not get_task.done()
         await requester.invalidator.invalidate("mine", "2")
@@ -126,9 +126,9 @@ async def test_lossy_link_loses_no_entries_or_members() -> None:
     async with Cluster(4, link=lambda index: lossy) as cluster:
         for number in range(50):
             image = b"photograph %d" % number
-            assert await cluster.nodes[number % 4].lookup.get(cluster.key(image), image) is not None
+            assert await cluster.nodes[number % 4].lookup.find_and_count(cluster.key(image), image) is not None
         await asyncio.sleep(60)
         for number in range(50):
             for node in cluster.nodes:
-                assert await node.lookup.get(cluster.key(b"photograph %d" % number)) is not None
+                assert await node.lookup.find_and_count(cluster.key(b"photograph %d" % number)) is not None
         assert all(member.state is MemberState.ALIVE for node in cluster.nodes for member in node.membership.all())

@@ -54,7 +54,7 @@ async def test_concurrent_first_dimensions_converge() -> None:
         await asyncio.sleep(60)
         assert dimensions(cluster) == {768}
         for node in cluster.nodes:
-            found = [await node.lookup.get(key) for key in keys]
+            found = [await node.lookup.find_and_count(key) for key in keys]
             assert [hit.payload.dim for hit in found if hit is not None] == [512, 768]
 
 
@@ -143,7 +143,7 @@ async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
     async with Cluster(3, encoder=lambda index: (tuned, retuned, None)[index]) as cluster:
         first, second = tuned.known.identity, retuned.known.identity
         third = cluster.nodes[2]
-        result = await cluster.nodes[0].lookup.get(FeatureKey(digest_of(b"image"), first), b"image")
+        result = await cluster.nodes[0].lookup.find_and_count(FeatureKey(digest_of(b"image"), first), b"image")
         assert result is not None
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
         await third.encoders.refresh_usage()
@@ -158,7 +158,7 @@ async def test_ambiguous_name_resolves_to_running_fine_tune() -> None:
             == second
         )
         by_fingerprint = third.versions.resolver.resolve("modelled", first.version_with(8))
-        found = await third.lookup.get(FeatureKey(digest_of(b"image"), by_fingerprint))
+        found = await third.lookup.find_and_count(FeatureKey(digest_of(b"image"), by_fingerprint))
         assert found is not None
         assert found.payload.data == result.payload.data
 
@@ -169,11 +169,11 @@ async def test_promoted_fine_tune_replaces_the_other() -> None:
     async with Cluster(3, encoder=lambda index: (tuned, retuned, None)[index]) as cluster:
         keys = [FeatureKey(digest_of(b"image"), encoder.known.identity) for encoder in (tuned, retuned)]
         for node, key in zip(cluster.nodes, keys, strict=False):
-            await node.lookup.get(key, b"image")
+            await node.lookup.find_and_count(key, b"image")
         third = cluster.nodes[2]
         await cluster.wait_until(lambda: len(third.versions.registry.known()) == 2)
         await third.invalidator.invalidate("modelled", keys[1].encoder.version_with(8), immediately=True)
-        assert [await third.lookup.get(key) is not None for key in keys] == [False, True]
+        assert [await third.lookup.find_and_count(key) is not None for key in keys] == [False, True]
 
 
 @in_virtual_time

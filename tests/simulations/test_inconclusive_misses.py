@@ -68,7 +68,7 @@ def without_encoder(size: int, disks: list[SlowDisk] | None = None, copies: int 
 async def test_miss_is_fast_when_all_peers_respond() -> None:
     async with without_encoder(3) as cluster:
         await asyncio.sleep(1)
-        request = asyncio.ensure_future(cluster.nodes[0].lookup.get(features(b"unknown").key))
+        request = asyncio.ensure_future(cluster.nodes[0].lookup.find_and_count(features(b"unknown").key))
         assert await wait_time_s(request) < 0.005
         assert request.result() is None
 
@@ -82,10 +82,10 @@ async def test_restarted_node_serves_its_disk_entries(scope: LookupScope) -> Non
         await cluster.nodes[0].writes.put(payload)
         await cluster.crash(0)
         node = await cluster.restart(0)
-        unknown = asyncio.ensure_future(node.lookup.get(features(b"unknown").key, scope=scope))
+        unknown = asyncio.ensure_future(node.lookup.find_and_count(features(b"unknown").key, scope=scope))
         found, with_image, batch, location = await asyncio.gather(
-            node.lookup.get(payload.key, scope=scope),
-            node.lookup.get(payload.key, b"an image that it cannot encode", scope=scope),
+            node.lookup.find_and_count(payload.key, scope=scope),
+            node.lookup.find_and_count(payload.key, b"an image that it cannot encode", scope=scope),
             read_batch(node, [payload.key], scope=scope),
             node.lookup.locate(payload.key, node.lookup.options(FeatureQuery(scope=scope), None)),
         )
@@ -111,7 +111,7 @@ async def test_peer_request_waits_for_disk_to_open() -> None:
         await cluster.restart(index)
         await cluster.wait_until(cluster.membership_converged)
         found, batch, location = await asyncio.gather(
-            requester.lookup.get(payload.key),
+            requester.lookup.find_and_count(payload.key),
             read_batch(requester, [payload.key]),
             requester.lookup.locate(payload.key),
         )
@@ -130,13 +130,13 @@ async def test_hung_replica_is_awaited_until_request_timeout() -> None:
         requester.local_writer.delete_unstamped([payload.key.packed])
         cluster.network.freeze(owner.name)
         for lookup in (
-            lambda: requester.lookup.get(payload.key, wait_s=0.5),
+            lambda: requester.lookup.find_and_count(payload.key, wait_s=0.5),
             lambda: read_batch(requester, [payload.key], wait_s=0.5),
             lambda: requester.lookup.locate(payload.key, requester.lookup.options(FeatureQuery(), 0.5)),
         ):
             with pytest.raises(InconclusiveMiss, match=f"^{owner.name} did not respond"):
                 await lookup()
-        request = asyncio.ensure_future(requester.lookup.get(payload.key, wait_s=20.0))
+        request = asyncio.ensure_future(requester.lookup.find_and_count(payload.key, wait_s=20.0))
         await asyncio.sleep(1)
         cluster.network.thaw(owner.name)
         assert await wait_time_s(request) < 3.0
@@ -165,11 +165,11 @@ async def test_dead_member_adds_no_latency() -> None:
         requester = cluster.nodes[0]
         payload, (owner, _) = payload_and_owners(cluster, without=requester)
         cluster.network.freeze(owner.name)
-        request = asyncio.ensure_future(requester.lookup.get(payload.key))
+        request = asyncio.ensure_future(requester.lookup.find_and_count(payload.key))
         assert await wait_time_s(request) < WAIT_DEFAULT_S + 0.5
         assert isinstance(request.exception(), InconclusiveMiss)
         await asyncio.sleep(DEAD_AFTER_S)
-        request = asyncio.ensure_future(requester.lookup.get(payload.key))
+        request = asyncio.ensure_future(requester.lookup.find_and_count(payload.key))
         assert await wait_time_s(request) < 0.01
         assert request.result() is None
 
@@ -184,15 +184,15 @@ async def test_offline_node_never_reports_conclusive_miss() -> None:
         await asyncio.sleep(CONTACT_TIMEOUT_S)  # Until then, the node considers itself the owner of some keys.
         for number in range(1000):
             with pytest.raises(InconclusiveMiss):
-                await isolated.lookup.get(features(b"%d" % number).key, wait_s=0.0)
+                await isolated.lookup.find_and_count(features(b"%d" % number).key, wait_s=0.0)
             await asyncio.sleep(0.1)
         assert isolated.membership.size == 1
-        request = asyncio.ensure_future(isolated.lookup.get(payload.key))
+        request = asyncio.ensure_future(isolated.lookup.find_and_count(payload.key))
         assert await wait_time_s(request) < 0.01, "it will not change within seconds"
         assert isinstance(request.exception(), InconclusiveMiss)
         cluster.network.heal()
         await cluster.wait_until(cluster.membership_converged)
-        assert await isolated.lookup.get(payload.key) is None
+        assert await isolated.lookup.find_and_count(payload.key) is None
 
 
 @in_virtual_time
@@ -208,7 +208,7 @@ async def test_restarted_node_waits_for_known_peers() -> None:
         for other in known:
             node.roster.known.record_arrival(other)  # Simulate loading the persisted peers.
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
-        request = asyncio.ensure_future(node.lookup.get(payload.key))
+        request = asyncio.ensure_future(node.lookup.find_and_count(payload.key))
         await asyncio.sleep(1)
         cluster.network.heal()
         await cluster.wait_until(request.done)
@@ -221,18 +221,18 @@ async def test_only_the_disconnected_node_of_a_pair_is_offline() -> None:
         isolated = cluster.nodes[0]
         cluster.network.cut("n0", "n1")
         await asyncio.sleep(DEAD_AFTER_S)
-        assert await isolated.lookup.get(features(b"unknown").key) is None
+        assert await isolated.lookup.find_and_count(features(b"unknown").key) is None
         isolated._housekeeper._machine = replace(isolated._machine, has_route=lambda address: False)
         await asyncio.sleep(HOUSEKEEPING_S)
         with pytest.raises(InconclusiveMiss, match="n0 has no network"):
-            await isolated.lookup.get(features(b"unknown").key)
+            await isolated.lookup.find_and_count(features(b"unknown").key)
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 30.0])
 @in_virtual_time
 async def test_last_running_node_is_not_offline(pause_s: float) -> None:
     async with without_encoder(3) as cluster:
-        await cluster.nodes[0].lookup.get(features(b"unknown").key)  # This opens the connections.
+        await cluster.nodes[0].lookup.find_and_count(features(b"unknown").key)  # This opens the connections.
         for index in (1, 2):
             if pause_s:
                 cluster.network.freeze(f"n{index}")  # The node stops responding.
@@ -240,7 +240,7 @@ async def test_last_running_node_is_not_offline(pause_s: float) -> None:
                 await cluster.crash(index)  # Its host refuses connections.
             await asyncio.sleep(pause_s)
         await asyncio.sleep(2 * DEAD_AFTER_S)
-        assert await cluster.nodes[0].lookup.get(features(b"unknown").key) is None
+        assert await cluster.nodes[0].lookup.find_and_count(features(b"unknown").key) is None
 
 
 @in_virtual_time
@@ -268,6 +268,6 @@ async def test_an_image_is_encoded_elsewhere_while_the_disk_is_slow_to_open() ->
         await cluster.crash(0)
         node = await cluster.restart(0)
         await cluster.wait_until(cluster.membership_converged)
-        request = asyncio.ensure_future(node.lookup.get(cluster.key(b"an image"), b"an image"))
+        request = asyncio.ensure_future(node.lookup.find_and_count(cluster.key(b"an image"), b"an image"))
         assert await wait_time_s(request) < 1.0
         assert request.result() is not None

@@ -43,9 +43,9 @@ async def test_miss_cost_is_encode_or_transfer_time() -> None:
             if cluster.nodes[0].id in cluster.nodes[0].ring().holders(cluster.key(image).packed)
         )
         key = cluster.key(image)
-        await cluster.nodes[0].lookup.get(key, image)
+        await cluster.nodes[0].lookup.find_and_count(key, image)
         assert policies[0].hints[key.packed].cost_ms == pytest.approx(60, abs=1)
-        await cluster.nodes[1].lookup.get(key)
+        await cluster.nodes[1].lookup.find_and_count(key)
         cost_ms = policies[1].hints[key.packed].cost_ms
         assert cost_ms is not None
         assert 0 < cost_ms < 10

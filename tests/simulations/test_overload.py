@@ -151,7 +151,7 @@ async def test_abandoned_image_holds_no_lease_and_is_encoded_last(device, is_del
         await asyncio.gather(queued, send(cluster, device, b"later"))
         await asyncio.sleep(1)
         assert cluster.encoders[1].encoded[4:] == [cluster.key(b"later").digest, key.digest]
-        assert (await cluster.nodes[0].lookup.get(key) is None) == is_deleted
+        assert (await cluster.nodes[0].lookup.find_and_count(key) is None) == is_deleted
 
 
 @pytest.mark.parametrize("device", [0, 1], ids=["delegated", "local"])
@@ -164,7 +164,7 @@ async def test_program_warms_the_cache_without_waiting(device):
             await asyncio.sleep(0.0001)
             caller.cancel()
         await asyncio.sleep(len(images) * ENCODE_S + 1)
-        assert all([await cluster.nodes[0].lookup.get(cluster.key(image)) for image in images])
+        assert all([await cluster.nodes[0].lookup.find_and_count(cluster.key(image)) for image in images])
         assert len(cluster.encoders[1].encoded) == len(images)
         assert not any(map(list_issues, cluster.nodes))
 

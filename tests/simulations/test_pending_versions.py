@@ -32,13 +32,13 @@ async def upgrade(cluster: Cluster, index: int) -> None:
 async def test_mistyped_version_invalidates_nothing() -> None:
     async with Cluster(3) as cluster:
         for image in IMAGES:
-            await cluster.nodes[0].lookup.get(cluster.key(image), image)
+            await cluster.nodes[0].lookup.find_and_count(cluster.key(image), image)
         result = await cluster.nodes[1].invalidator.invalidate(OLD.name, "11")
         assert (result.is_current, result.dropped, list(result.still_serving)) == (False, 0, [f"{OLD}"])
         await asyncio.sleep(600)
         for node in cluster.nodes:
             assert node.versions.resolver.resolve(None, None) == OLD
-            assert all([await node.lookup.get(cluster.key(image)) for image in IMAGES])
+            assert all([await node.lookup.find_and_count(cluster.key(image)) for image in IMAGES])
         reverted = await cluster.nodes[2].invalidator.invalidate(OLD.name, OLD.version)
         assert (reverted.is_current, reverted.dropped) == (True, 0)
         await asyncio.sleep(1)
@@ -55,11 +55,11 @@ def custom_encoder(version: str) -> ModeledEncoder:
 async def test_custom_encoder_waits_for_its_version_too() -> None:
     async with Cluster(2, encoder=lambda index: None if index else custom_encoder("1")) as cluster:
         key = FeatureKey(digest_of(IMAGES[0]), EncoderIdentity.declared("colors", "1"))
-        await cluster.nodes[0].lookup.get(key, IMAGES[0])
+        await cluster.nodes[0].lookup.find_and_count(key, IMAGES[0])
         await asyncio.sleep(5)
         for node in cluster.nodes:
             assert not (await node.invalidator.invalidate("colors", "2")).is_current
-            assert await node.lookup.get(key)
+            assert await node.lookup.find_and_count(key)
         await cluster.leave(0)
         cluster.encoders[0] = custom_encoder("2")
         await cluster.restart(0)
@@ -69,7 +69,7 @@ async def test_custom_encoder_waits_for_its_version_too() -> None:
 @in_virtual_time
 async def test_pending_version_activates_when_first_node_runs_it() -> None:
     async with Cluster(4) as cluster:
-        await cluster.nodes[0].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
+        await cluster.nodes[0].lookup.find_and_count(cluster.key(IMAGES[0]), IMAGES[0])
         cluster.network.cut("n0", "n3")
         cluster.network.cut("n1", "n3")
         cluster.network.cut("n2", "n3")
@@ -92,7 +92,7 @@ async def test_all_nodes_serve_new_images_during_announced_upgrade() -> None:
         await cluster.wait_until(lambda: current_versions(cluster) == {"2"})
         for index, node in enumerate(cluster.nodes):
             resolved = node.versions.resolver.resolve(None, None)
-            found = await node.lookup.get(FeatureKey(digest_of(IMAGES[index]), resolved), IMAGES[index])
+            found = await node.lookup.find_and_count(FeatureKey(digest_of(IMAGES[index]), resolved), IMAGES[index])
             assert (resolved.version, found is not None) == ("2", True)
 
 
@@ -109,7 +109,7 @@ async def test_running_or_forced_version_activates_immediately() -> None:
 @in_virtual_time
 async def test_stored_features_do_not_make_a_version_count_as_running() -> None:
     async with Cluster(2) as cluster:
-        await cluster.nodes[0].lookup.get(cluster.key(IMAGES[0]), IMAGES[0])
+        await cluster.nodes[0].lookup.find_and_count(cluster.key(IMAGES[0]), IMAGES[0])
         for index in range(2):
             await upgrade(cluster, index)
             await cluster.wait_until(cluster.membership_converged)

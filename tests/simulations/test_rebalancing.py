@@ -114,7 +114,7 @@ def test_replicas_are_restored_after_node_failure() -> None:
             await cluster.crash(1)
             await cluster.wait_until(cluster.membership_converged)
             for entry in ENTRIES:
-                assert await cluster.nodes[2].lookup.get(entry.key) is not None
+                assert await cluster.nodes[2].lookup.find_and_count(entry.key) is not None
 
     run(day())
 
@@ -277,7 +277,7 @@ async def test_most_valuable_entries_move_first() -> None:
         await _put_all(cluster)
         hot = [ENTRIES[number] for number in (250, 3, 120)]
         for entry in hot:
-            assert await cluster.nodes[0].lookup.get(entry.key) is not None
+            assert await cluster.nodes[0].lookup.find_and_count(entry.key) is not None
         newcomer = await cluster.join()
         await cluster.wait_until(lambda: len(newcomer.store.memory) > 0, 60.0)
         assert len(newcomer.store.memory) < len(ENTRIES)

@@ -27,7 +27,7 @@ def source(found: FoundFeatures | None) -> Source | None:
 
 async def encoded(cluster: Cluster, node: Node) -> None:
     for image in IMAGES:
-        await node.lookup.get(cluster.key(image), image)
+        await node.lookup.find_and_count(cluster.key(image), image)
 
 
 @in_virtual_time
@@ -40,7 +40,9 @@ async def test_single_node_reloads_memory_tier() -> None:
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
         for image in IMAGES:
-            assert source(await node.lookup.get(cluster.key(image), scope=LookupScope.LOCAL)) is Source.MEMORY
+            assert (
+                source(await node.lookup.find_and_count(cluster.key(image), scope=LookupScope.LOCAL)) is Source.MEMORY
+            )
         assert node.stats.encodes == 0
 
 
@@ -56,7 +58,10 @@ async def test_an_invalidation_reaches_a_node_that_was_off() -> None:
         node = await cluster.restart(0)
         seen: set[Source | None] = set()
         for _ in range(40):
-            seen |= {source(await node.lookup.get(cluster.key(image), scope=LookupScope.LOCAL)) for image in IMAGES}
+            seen |= {
+                source(await node.lookup.find_and_count(cluster.key(image), scope=LookupScope.LOCAL))
+                for image in IMAGES
+            }
             await asyncio.sleep(0.1)
         assert seen == {None}, "outdated features must never be served"
         assert node.store.disk is not None
@@ -69,7 +74,7 @@ async def test_overwrite_replaces_entry_on_device_that_was_offline(writer: int) 
     async with Devices(3).cluster as cluster:
         old, new = external_payload(IMAGES[0], 1.0), external_payload(IMAGES[0], 2.0)
         await cluster.nodes[0].writes.put(old)
-        await cluster.nodes[2].lookup.get(old.key)
+        await cluster.nodes[2].lookup.find_and_count(old.key)
         await asyncio.sleep(3)
         await cluster.crash(2)
         await asyncio.sleep(2)
@@ -77,7 +82,7 @@ async def test_overwrite_replaces_entry_on_device_that_was_offline(writer: int) 
         await cluster.nodes[writer].writes.put(new)
         node = await cluster.restart(2)
         await asyncio.sleep(30)
-        found = await node.lookup.get(new.key)
+        found = await node.lookup.find_and_count(new.key)
         assert found is not None
         assert found.payload.array()[0, 0] == 2.0
 
@@ -92,7 +97,7 @@ async def test_disk_serves_soon_without_peers() -> None:
         await cluster.crash(1)
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 0.5)
-        assert source(await node.lookup.get(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL)) is not None
+        assert source(await node.lookup.find_and_count(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL)) is not None
 
 
 @in_virtual_time
@@ -106,8 +111,8 @@ async def test_delete_survives_crash() -> None:
         await cluster.crash(0)
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
-        assert await node.lookup.get(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL) is None
-        assert await node.lookup.get(cluster.key(IMAGES[1]), scope=LookupScope.LOCAL) is not None
+        assert await node.lookup.find_and_count(cluster.key(IMAGES[0]), scope=LookupScope.LOCAL) is None
+        assert await node.lookup.find_and_count(cluster.key(IMAGES[1]), scope=LookupScope.LOCAL) is not None
 
 
 @in_virtual_time
@@ -123,7 +128,7 @@ async def test_disk_failure_is_reported_and_node_keeps_serving() -> None:
         assert parts["disk"].startswith("degraded: ")
         assert "Read-only file system" in parts["disk"]
         for image in IMAGES:
-            assert source(await node.lookup.get(cluster.key(image))) is Source.MEMORY
+            assert source(await node.lookup.find_and_count(cluster.key(image))) is Source.MEMORY
         devices.directories[0].error = None
         await asyncio.sleep(60)
         assert node.status.is_serving()[1]["disk"] == "ok"
@@ -144,10 +149,10 @@ async def test_corrupt_disk_entries_are_counted_and_reencoded() -> None:
         node = await cluster.restart(0)
         await asyncio.sleep(CATCH_UP_TIMEOUT_S + 1)
         counts = node.status.counters()["tiers"]["disk"]
-        found = [await node.lookup.get(cluster.key(image)) for image in IMAGES]
+        found = [await node.lookup.find_and_count(cluster.key(image)) for image in IMAGES]
         assert found.count(None) == counts["corrupt"] == len(IMAGES) - counts["items"] > 0
         lost = IMAGES[found.index(None)]
-        assert source(await node.lookup.get(cluster.key(lost), lost)) is Source.ENCODER
+        assert source(await node.lookup.find_and_count(cluster.key(lost), lost)) is Source.ENCODER
 
 
 async def restart_with_slow_load(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Node:

@@ -46,7 +46,7 @@ def test_every_response_matches_version_of_its_node(seed: int) -> None:
                     node = cluster.nodes[index]
                     identity = node.versions.resolver.resolve(None, None)
                     upload = image if rng.random() < 0.7 else None
-                    found = await node.lookup.get(FeatureKey(digest_of(image), identity), upload)
+                    found = await node.lookup.find_and_count(FeatureKey(digest_of(image), identity), upload)
                     assert found is not None or upload is None
                     if found is not None:
                         version = found.payload.key.encoder.version

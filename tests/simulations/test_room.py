@@ -44,7 +44,7 @@ async def test_verdict_and_evicted_share_are_true(devices, has_server, has_room,
             node, image = rng.choice(cluster.nodes[:devices]), b"%d" % number
             key = FeatureKey(digest_of(image), node.versions.registry.own)
             presence = tracker.start_request(key.packed)
-            found = await node.lookup.get(key, image)
+            found = await node.lookup.find_and_count(key, image)
             tracker.finish_request(key.packed, is_served=True)
             if presence is not Presence.AT_SITE or found.source is Source.ENCODER:
                 causes.append(presence)

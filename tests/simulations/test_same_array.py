@@ -38,7 +38,7 @@ def test_every_path_gives_an_image_the_same_array(
             pending: list[tuple[bytes, asyncio.Task[FoundFeatures | None]]] = []
             for node, index, has_image, is_waited_for in requests:
                 image = images[index % len(images)]
-                request = c.nodes[node].lookup.get(c.key(image), image if has_image else None)
+                request = c.nodes[node].lookup.find_and_count(c.key(image), image if has_image else None)
                 pending.append((image, asyncio.ensure_future(request)))
                 if is_waited_for:
                     await pending[-1][1]
@@ -63,11 +63,11 @@ def test_the_requests_cover_every_path() -> None:
             holder = next(node for node in cluster.nodes if node.id in holders)
             results = []
             for node, image in ((requester, b"a photograph"), (requester, None), (holder, None)):
-                found = await node.lookup.get(key, image)
+                found = await node.lookup.find_and_count(key, image)
                 assert found is not None
                 results.append((found.source, found.payload.array().tobytes()))
             other = next(node for node in cluster.nodes if node.id not in holders and node is not requester)
-            found = await other.lookup.get(key)
+            found = await other.lookup.find_and_count(key)
             assert found is not None
             results.append((found.source, found.payload.array().tobytes()))
             return results

@@ -24,7 +24,7 @@ def slow_link(device, **megabits):
 async def request(cluster, device, image):
     """Return the device that encoded an interactive image, and the seconds that it took."""
     began = asyncio.get_running_loop().time()
-    found = await cluster.nodes[device].lookup.get(cluster.key(image), image)
+    found = await cluster.nodes[device].lookup.find_and_count(cluster.key(image), image)
     return found.node, asyncio.get_running_loop().time() - began
 
 

@@ -37,7 +37,7 @@ async def start(*have_encoders, shape=(4, 8), **options):
 def send(cluster, device, image, patience_s=math.inf, **options):
     needed_by = asyncio.get_running_loop().time() + patience_s
     lookup = cluster.nodes[device].lookup
-    return asyncio.ensure_future(lookup.get(cluster.key(image), image, needed_by=needed_by, **options))
+    return asyncio.ensure_future(lookup.find_and_count(cluster.key(image), image, needed_by=needed_by, **options))
 
 
 def fill_queue(cluster, device, count=4):

@@ -85,7 +85,7 @@ class Rollout:
         member = await self._cluster.start("member", encoder=FakeEncoder(self.old))
         self.cache = await self._connect(self.node, member)
         self.http = await self._serve(self.node)
-        await member.lookup.get(FeatureQuery().key(DIGEST, self.old), b"a")
+        await member.lookup.find_and_count(FeatureQuery().key(DIGEST, self.old), b"a")
         await self.cache.cluster()  # The client now knows a member to fail over to.
 
     def list_reads(self, encoder):

@@ -65,7 +65,7 @@ async def test_label_restores_features_that_were_evicted_before_it_arrived_unles
     async with running(size) as fleet:
         node, key = fleet.cluster.nodes[0], key_of(1).packed
         await store(node, [1])
-        found = await node.lookup.get(key_of(1))
+        found = await node.lookup.find_and_count(key_of(1))
         features = found.payload.with_buffer(memoryview(bytes(found.payload.data)))
         for each in fleet.running_nodes():
             each.store.evict(key)
@@ -83,7 +83,7 @@ async def test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_pro
         number = next(n for n in FILES if node.id not in node.ring().holders(key_of(n).packed))
         await store(node, [number])
         await asyncio.sleep(3)
-        features = (await node.lookup.get(key_of(number))).payload
+        features = (await node.lookup.find_and_count(key_of(number))).payload
         fleet.cluster.network.slow_down("n0", 0.3)
         assert await node.labels.add(features, label_of(number))
         fleet.cluster.network.slow_down("n0", 0.0)

@@ -59,7 +59,7 @@ BOTH = {"a": FAST, "b": MEDIUM}
 async def encode(cluster, image, device=0):
     """Return the device that encoded `image`, and the seconds that it took."""
     began = asyncio.get_running_loop().time()
-    found = await cluster.nodes[device].lookup.get(cluster.key(image), image)
+    found = await cluster.nodes[device].lookup.find_and_count(cluster.key(image), image)
     return found.node, asyncio.get_running_loop().time() - began
 
 

@@ -37,7 +37,7 @@ async def test_a_key_is_found_on_a_holder_or_another_node_that_lists_it(is_holde
         if not is_holder:
             await wait_until(lambda: node.peers.reported_holders(KEY.packed))
         assert await node.lookup.locate(KEY) == (Source.PEER, peer.name)
-        found = await node.lookup.get(KEY)
+        found = await node.lookup.find_and_count(KEY)
         assert (found.payload.data, found.source, found.node) == (PAYLOAD.data, Source.PEER, peer.name)
 
 
@@ -48,7 +48,7 @@ async def test_a_key_is_found_on_a_node_whose_key_list_has_not_arrived() -> None
         other.store.put(PAYLOAD)
         assert other.id in node.peers.unsynced_peers()
         assert await node.lookup.locate(KEY) == (Source.PEER, other.name)
-        assert (await node.lookup.get(KEY)).node == other.name
+        assert (await node.lookup.find_and_count(KEY)).node == other.name
 
 
 @in_virtual_time
@@ -56,9 +56,9 @@ async def test_cloud_is_queried_last_and_only_if_allowed() -> None:
     async with LocalCluster() as cluster:
         node, _, _ = await start_six(cluster, cloud=(cloud := FakeTier()))
         cloud.entries[KEY.packed] = bytes(PAYLOAD.data)
-        assert await node.lookup.get(KEY, scope=LookupScope.CLUSTER) is None
+        assert await node.lookup.find_and_count(KEY, scope=LookupScope.CLUSTER) is None
         assert cloud.reads == []
-        found = await node.lookup.get(KEY)
+        found = await node.lookup.find_and_count(KEY)
         assert (found.source, found.node) == (Source.CLOUD, node.name)
 
 
@@ -67,8 +67,8 @@ async def test_unacceptable_payload_is_ignored() -> None:
     async with LocalCluster() as cluster:
         node, replicas, _ = await start_six(cluster)
         replicas[0].store.put(PAYLOAD)
-        assert await node.lookup.get(KEY, min_fidelity=1.0) is None
-        assert await node.lookup.get(KEY) is not None
+        assert await node.lookup.find_and_count(KEY, min_fidelity=1.0) is None
+        assert await node.lookup.find_and_count(KEY) is not None
 
 
 @in_virtual_time
@@ -76,7 +76,7 @@ async def test_a_node_with_an_encoder_encodes_if_no_node_has_the_features() -> N
     async with LocalCluster() as cluster:
         node, _, _ = await start_six(cluster)
         async with aio.timeout(10.0):
-            found = await node.lookup.get(KEY, IMAGE)
+            found = await node.lookup.find_and_count(KEY, IMAGE)
         assert (found.source, node.encoder.images) == (Source.ENCODER, [IMAGE])
 
 
@@ -89,5 +89,5 @@ async def test_unused_lease_is_released(node: LocalNode) -> None:
 
     node.encoder.encode = fail
     with pytest.raises(RuntimeError, match="the encoder failed"):
-        await node.lookup.get(KEY, IMAGE)
+        await node.lookup.find_and_count(KEY, IMAGE)
     assert not node.leases.is_leased(KEY.packed)

@@ -83,8 +83,8 @@ async def test_cloud_object_is_located_without_a_download_unless_it_may_be_delet
 async def test_cloud_entry_below_the_requested_fidelity_is_a_certain_miss():
     async with LocalCluster() as cluster:
         node = await cluster.start(cloud=tier_with(PAYLOAD))
-        assert await node.lookup.get(KEY, min_fidelity=1.0, wait_s=0.0) is None
-        assert (await node.lookup.get(KEY, min_fidelity=PAYLOAD.fidelity)).source is Source.MEMORY
+        assert await node.lookup.find_and_count(KEY, min_fidelity=1.0, wait_s=0.0) is None
+        assert (await node.lookup.find_and_count(KEY, min_fidelity=PAYLOAD.fidelity)).source is Source.MEMORY
 
 
 @pytest.mark.parametrize("tier", ["disk", "cloud"])

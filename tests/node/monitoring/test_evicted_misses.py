@@ -14,7 +14,7 @@ async def replay(node, numbers, between=None):
     if between is not None:
         await between()
     for number in [*numbers, *range(1000, 1010)]:
-        await node.lookup.get(key_of(number))
+        await node.lookup.find_and_count(key_of(number))
     return node.monitor.evicted_misses
 
 

@@ -79,7 +79,7 @@ async def test_congested_replicas_are_asked_last_and_one_at_a_time(has_other_hol
         for node in replicas * FETCH_SAMPLES_MIN:
             cluster.network.slow_down(node.name, 0.4)
             reader.peer_selector.costs.record_fetch(asyncio.get_running_loop().time(), node.id, key.packed, 0.8)
-        assert await reader.lookup.get(key) is not None
+        assert await reader.lookup.find_and_count(key) is not None
         await asyncio.sleep(1)
         assert sum(node.stats.bytes_out > 0 for node in replicas) == (0 if has_other_holder else 1)
 
@@ -110,7 +110,7 @@ async def time_reads(reader, keys, clients=1, *, is_hit=True):
     async def read():
         for key in remaining:
             started = now()
-            assert (await reader.lookup.get(key) is not None) == is_hit
+            assert (await reader.lookup.find_and_count(key) is not None) == is_hit
             times_s.append(now() - started)
 
     await asyncio.gather(*(read() for _ in range(clients)))
@@ -200,7 +200,7 @@ async def test_unlisted_key_is_found_on_either_replica_and_silence_is_no_miss(ra
         assert await time_reads(reader, keys[:1]) == [pytest.approx(0.08 * (1 + rank), rel=0.2)]
         cluster.network.suspend(rank_holders(cluster)[rank].name)
         with pytest.raises(InconclusiveMiss):
-            await reader.lookup.get(keys[1], wait_s=0)
+            await reader.lookup.find_and_count(keys[1], wait_s=0)
 
 
 @in_virtual_time
@@ -241,7 +241,7 @@ async def test_fetch_from_the_only_holder_counts_toward_its_backlog():
         await asyncio.sleep(20)
         key = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
         holder.store.put(payloads.encode(np.random.default_rng(0).standard_normal((100, 1000), np.float32), key))
-        read = asyncio.ensure_future(reader.lookup.get(key))
+        read = asyncio.ensure_future(reader.lookup.find_and_count(key))
         await asyncio.sleep(0.02)
         assert reader.peer_selector.backlog_s(holder.id) > 0
         assert await read is not None

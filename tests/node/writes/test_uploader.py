@@ -57,12 +57,12 @@ async def site(*buckets, has_encoder=True):
     async with Cluster(len(buckets), **options) as cluster:
         for node in cluster.nodes[not has_encoder :]:  # Query images time the encoders, and are not uploaded.
             for image in map(numbered_image, range(100, 103)):
-                await node.lookup.get(QueryKey(digest_of(image), MODEL), image, scope=LookupScope.LOCAL)
+                await node.lookup.find_and_count(QueryKey(digest_of(image), MODEL), image, scope=LookupScope.LOCAL)
         yield cluster
 
 
 async def encode(node, numbers=NUMBERS, is_bulk=True):
-    requests = [node.lookup.get(numbered_key(n, MODEL), numbered_image(n), is_bulk=is_bulk) for n in numbers]
+    requests = [node.lookup.find_and_count(numbered_key(n, MODEL), numbered_image(n), is_bulk=is_bulk) for n in numbers]
     return await asyncio.gather(*requests)
 
 

@@ -25,7 +25,7 @@ async def put(node, key, value, **options):
 
 
 async def get(node, key):
-    found = await node.lookup.get(numbered_key(key))
+    found = await node.lookup.find_and_count(numbered_key(key))
     return None if found is None else value_of(found.payload)
 
 
@@ -119,7 +119,7 @@ async def bystanders(fleet, *keys):
         await nodes[0].encoders.announce(key.encoder)
         await nodes[0].writes.put(numbered_payload(key, number))
         for node in nodes:
-            await node.lookup.get(key)
+            await node.lookup.find_and_count(key)
     await asyncio.sleep(2)
     yield
     for place, found in (await contents(fleet)).items():

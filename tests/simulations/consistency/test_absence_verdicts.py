@@ -124,7 +124,7 @@ async def test_fill_after_a_delete_is_stored_while_a_member_is_away(away_s):
         await asyncio.sleep(away_s)
         await camera.writes.delete([key.packed])
         await load(camera, [59], is_fill=True)
-        assert await cluster.nodes[2].lookup.get(key)
+        assert await cluster.nodes[2].lookup.find_and_count(key)
 
 
 @pytest.mark.parametrize("how", ["kill", "shut_down"])

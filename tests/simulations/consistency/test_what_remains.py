@@ -82,7 +82,7 @@ async def served_by(node):
         # A request for an outdated version is refused before it could follow a link.
         wanted = [encoder, link_encoder(encoder)] if node.versions.table.is_current(encoder) else [encoder]
         for image, each in product(IMAGES, wanted):
-            if (found := await node.lookup.get(FeatureKey(image, each))) is not None:
+            if (found := await node.lookup.find_and_count(FeatureKey(image, each))) is not None:
                 values.add(value_of(found.payload))
         for labels in (await node.labels.get_many(IMAGES, encoder, LookupScope.CLUSTER, 10)).values():
             values.update(*(values_in(label.name.encode()) for label in labels))

@@ -24,7 +24,7 @@ async def request_tour(cluster: Cluster) -> list[Source]:
     """Request a camera's tour on node 0 at one view per second, and return the source of each response."""
     sources = []
     for image in TOUR:
-        found = await cluster.nodes[0].lookup.get(cluster.key(image), image, stream="camera")
+        found = await cluster.nodes[0].lookup.find_and_count(cluster.key(image), image, stream="camera")
         assert found is not None
         sources.append(found.source)
         await asyncio.sleep(1)
@@ -44,9 +44,9 @@ async def test_eviction_policy_receives_stream_and_hour(
             return put(payload, hints, **options)
 
         monkeypatch.setattr(memory, "put", record_put)
-        await cluster.nodes[0].lookup.get(cluster.key(b"one"), b"one", stream="gate")
+        await cluster.nodes[0].lookup.find_and_count(cluster.key(b"one"), b"one", stream="gate")
         await asyncio.sleep(3600)
-        await cluster.nodes[0].lookup.get(cluster.key(b"two"), b"two", stream="yard")
+        await cluster.nodes[0].lookup.find_and_count(cluster.key(b"two"), b"two", stream="yard")
     (gate, first), (yard, second) = received
     assert (gate, yard) == (0, 1)
     assert first is not None
@@ -93,7 +93,7 @@ async def test_deleted_features_are_not_prefetched() -> None:
         await node.writes.delete([deleted.packed])
         evict_from_memory(cluster)
         for image in TOUR[:5]:
-            await node.lookup.get(cluster.key(image), stream="camera")
+            await node.lookup.find_and_count(cluster.key(image), stream="camera")
             await asyncio.sleep(1)
         assert deleted.packed not in node.store
 
@@ -111,7 +111,7 @@ async def test_request_does_not_wait_for_prefetches() -> None:
                 node.store.memory.remove(payload.key.packed)
         disk.gate.clear()
         started = loop.time()
-        assert await node.lookup.get(first, stream="camera") is not None
+        assert await node.lookup.find_and_count(first, stream="camera") is not None
         assert loop.time() == started
         await asyncio.sleep(0.01)
         assert disk.reading > 0, "the next views are on their way"
@@ -123,10 +123,10 @@ async def test_features_that_arrive_after_the_request_are_found() -> None:
     disk = FakeTier()
     async with Cluster(1, disk=lambda index: disk) as cluster:
         node, key = cluster.nodes[0], cluster.key(TOUR[0])
-        encoded = await node.lookup.get(key, TOUR[0])
+        encoded = await node.lookup.find_and_count(key, TOUR[0])
         assert encoded is not None
         node.store.memory.remove(key.packed)
-        request = asyncio.ensure_future(node.lookup.get(key))
+        request = asyncio.ensure_future(node.lookup.find_and_count(key))
         asyncio.get_running_loop().call_soon(
             node.store.memory.put, encoded.payload
         )  # This runs before the lookup starts.

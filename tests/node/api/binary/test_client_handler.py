@@ -47,7 +47,7 @@ async def test_encoder_names_resolve_as_over_http(node: LocalNode, streams: list
     assert look_up(node, "", "") == OWN
     assert look_up(node, "mine", "") == look_up(node, "mine", "1") == MINE
     assert look_up(node, "mine", "2") == look_up(node, "other", "") == messages.Missing()
-    await node.lookup.get(FeatureKey(DIGEST, OWN), stream="last")  # This reports the pending hits first.
+    await node.lookup.find_and_count(FeatureKey(DIGEST, OWN), stream="last")  # This reports the pending hits first.
     assert streams == [*["host"] * 3, "last"]
 
 

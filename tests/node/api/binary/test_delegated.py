@@ -86,7 +86,7 @@ async def test_image_is_rejected_immediately_at_capacity(cluster, monkeypatch) -
 async def test_delegated_image_respects_the_senders_deadline(node, delegated) -> None:
     node.encoder.lanes = 1
     node.encoder.gate.clear()
-    mine = asyncio.ensure_future(node.lookup.get(FeatureKey(bytes(32), OWN), b"mine"))
+    mine = asyncio.ensure_future(node.lookup.find_and_count(FeatureKey(bytes(32), OWN), b"mine"))
     await node.encoder.called.wait()
     request = msgspec.structs.replace(encode(OWN), timeout_ms=10, is_bulk=True)
     refused = await delegated.encode(SENDER, request, memoryview(IMAGE))
@@ -162,6 +162,6 @@ async def test_delegated_image_keeps_its_kind_and_its_senders_lease(image, is_hi
 async def test_offer_gives_the_measured_speed_in_milliseconds():
     async with start_fleet(0.25) as cluster:
         for image in b"1", b"2":
-            await cluster.nodes[0].lookup.get(cluster.key(image), image)
+            await cluster.nodes[0].lookup.find_and_count(cluster.key(image), image)
         offer = cluster.nodes[0].responder.delegated.make_offer("sender", cluster.key(b"").encoder.digest)
         assert (offer.encode_ms, offer.round_ms) == pytest.approx((250, 250), rel=0.3)  # The encoder has jitter.

@@ -200,7 +200,7 @@ async def test_fingerprint_without_its_version_deletes_nothing(cache):
 async def test_image_that_only_refused_weights_could_encode_is_told_why(cache, old, new):
     await cache.invalidate("shelf", spell(NEW))
     with pytest.raises(EncoderUnavailable, match="earlier weights have been invalidated"):
-        await old.lookup.get(FeatureKey(DIGEST, NEW), b"a", scope=LookupScope.LOCAL)
+        await old.lookup.find_and_count(FeatureKey(DIGEST, NEW), b"a", scope=LookupScope.LOCAL)
 
 
 @pytest.mark.slow

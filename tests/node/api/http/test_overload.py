@@ -101,7 +101,7 @@ async def test_large_image_is_refused_before_its_upload(node, connect, monkeypat
     cached = image(b"cached", MIB)
     await cache.encode(cached)
     running = await occupy(node, cache.encode)
-    uploads = watch(monkeypatch, node.lookup, "get")
+    uploads = watch(monkeypatch, node.lookup, "find_and_count")
     misses = node.stats.misses
     with pytest.raises(Overloaded, match="The encoder is overloaded: an image would take") as raised:
         await cache.encode(image(b"late", MIB))

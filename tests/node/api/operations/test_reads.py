@@ -87,7 +87,7 @@ async def test_another_entry_that_is_arriving_earns_no_time():
     async with start_pair(link="lan:mbit=8") as cluster:
         other = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
         store_on_peer(cluster, other, (1000, 1000))
-        download = asyncio.ensure_future(cluster.nodes[0].lookup.get(other))
+        download = asyncio.ensure_future(cluster.nodes[0].lookup.find_and_count(other))
         await asyncio.sleep(0.1)
         assert await look_up(cluster) == (False, pytest.approx(BUDGET_S))
         assert await download

@@ -73,7 +73,7 @@ async def test_recent_hits_are_reported_in_request_order(node: LocalNode, stream
     for number in range(PENDING_MAX + 1):
         node.lookup.memory_reader().record_hits([NEXT.key.packed], f"camera {number}")
     assert streams == []
-    await node.lookup.get(NEXT.key, stream="door")
+    await node.lookup.find_and_count(NEXT.key, stream="door")
     assert streams == [*(f"camera {number}" for number in range(2, PENDING_MAX + 1)), "door"]
 
 

@@ -66,7 +66,7 @@ async def test_hit_counts_once_on_each_replica_and_the_cluster_falls_quiet(monke
         if tier == "shared memory":
             nodes[0].lookup.memory_reader().record_shared_hits(1, [KEY.packed])
         else:
-            await nodes[0].lookup.get(KEY)
+            await nodes[0].lookup.find_and_count(KEY)
         await asyncio.sleep(3 * REPORT_INTERVAL_S)
         assert reuses == 3 * [[KEY.packed]]
         assert sent.call_count == 2
@@ -77,7 +77,7 @@ async def test_replica_that_fetched_an_entry_does_not_count_that_read_again(monk
     async with start_nodes(size=3) as nodes:
         reuses = [record_reuses(monkeypatch, node) for node in nodes]
         nodes[0].store.evict(KEY.packed)
-        assert await nodes[0].lookup.get(KEY) is not None
+        assert await nodes[0].lookup.find_and_count(KEY) is not None
         await asyncio.sleep(REPORT_INTERVAL_S)
         assert reuses == [[], [KEY.packed], [KEY.packed]]
 
@@ -101,7 +101,7 @@ async def test_roomy_replica_declines_reports_until_it_fills_up(monkeypatch):
     async with start_nodes(stored=5) as (reader, replica):
         reuses = record_reuses(monkeypatch, replica)
         for key in KEYS[:2]:
-            await reader.lookup.get(key)
+            await reader.lookup.find_and_count(key)
             await asyncio.sleep(REPORT_INTERVAL_S + 1)
         assert reuses == [KEY.packed]
         await put(replica, KEYS[5:30])
@@ -112,7 +112,7 @@ async def test_roomy_replica_declines_reports_until_it_fills_up(monkeypatch):
 async def test_members_without_the_capability_get_no_new_message(monkeypatch):
     sent = watch(monkeypatch, PeerClient, "notify")
     async with start_nodes(capabilities=CAPABILITIES & ~HIT_REPORTS) as (reader, _):
-        await reader.lookup.get(KEY)
+        await reader.lookup.find_and_count(KEY)
         await asyncio.sleep(REPORT_INTERVAL_S)
         assert not sent.called
 
