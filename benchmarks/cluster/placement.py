@@ -26,8 +26,8 @@ def main() -> None:
     on_ring = by_modulo = 0
     for number in range(KEYS):
         key = sha256(b"%d" % number).digest()
-        replicas = set(after.holders(key))
-        added = replicas - set(before.holders(key))
+        replicas = set(after.replicas_of(key))
+        added = replicas - set(before.replicas_of(key))
         assert len(replicas) == REPLICAS, "a key lost a copy"
         assert added <= {f"device-{DEVICES}"}, "a copy moved between old devices"
         on_ring += len(added)

@@ -119,7 +119,7 @@ async def simulate(link: str, size: int, tokens: int, count: int, idle_s: float 
         nodes, (_, *survivors) = {node.id: node for node in cluster.nodes}, cluster.nodes
         for number in range(count):
             payload = model.pack(model.placeholder, model.key(digest_of(b"%d" % number)))
-            for holder in survivors[0].ring().holders(payload.key.packed):
+            for holder in survivors[0].ring().replicas_of(payload.key.packed):
                 nodes[holder].store.put(payload)
         probe = small.pack(small.placeholder, small.key(digest_of(b"")))
         for node in survivors:

@@ -124,7 +124,7 @@ async def _bulk_load(meter: _Meter) -> None:
         for first in range(0, ENTRIES, messages.PUT_ITEMS_MAX):
             await nodes[0].writes.put_many(entries[first : first + messages.PUT_ITEMS_MAX])
     by_id, ring = {node.id: node for node in nodes}, nodes[0].ring()
-    placed = sum(all(key.packed in by_id[holder].store for holder in ring.holders(key.packed)) for key in keys)
+    placed = sum(all(key.packed in by_id[holder].store for holder in ring.replicas_of(key.packed)) for key in keys)
     print(f"    {meter.requests.total() / ENTRIES:.2f} requests per entry; {placed:,} are on both of their holders")
 
 

@@ -41,7 +41,7 @@ async def measure_hits(fill: float, *, is_skewed: bool, has_rule: bool) -> tuple
         for node in () if has_rule else cluster.nodes:
             node.store.disk.tier.role_rules.clear()
         for key in rng.sample(keys, len(keys)):
-            owner = nodes[cluster.nodes[0].ring().holders(key.packed)[0]]
+            owner = nodes[cluster.nodes[0].ring().replicas_of(key.packed)[0]]
             await owner.writes.put(payloads.encode(FEATURES, key), is_fill=True)
         await asyncio.sleep(30)
         are_local = []

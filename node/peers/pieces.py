@@ -56,7 +56,7 @@ class Pieces:
         groups: dict[tuple[tuple[NodeId, ...], ...], _Group] = {}
         for key in keys:
             listing = selector.peers.reported_holders(key)
-            replicas = [node for node in selector.holders(key) if node in listing and selector.is_available(node)]
+            replicas = [node for node in selector.replicas_of(key) if node in listing and selector.is_available(node)]
             others = [node for node in selector.extra_holders(key) if node in listing]
             if len(replicas) + len(others) > 1:
                 group = groups.setdefault((tuple(replicas), tuple(others)), _Group(replicas, others, deque()))

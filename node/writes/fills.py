@@ -97,8 +97,8 @@ class FillGate:
             return False  # Any put that this node has missed has a higher stamp, and will replace the fill.
         if peers.reported_holders(key) or self._reachability.may_miss_a_put():
             return True
-        holders = {*rings.ring().holders(key), *rings.previous_holders(key)} - {self._selector.me}
-        if not all(map(peers.is_healthy, holders)):
+        replicas = {*rings.ring().replicas_of(key), *rings.previous_replicas(key)} - {self._selector.me}
+        if not all(map(peers.is_healthy, replicas)):
             return True
         is_settling = bool(peers.peer_ids()) and self._order.tombstones.get(key) > self._clocks[0]
         return is_settling or not self._store.cloud.is_known_missing(key)

@@ -175,7 +175,7 @@ class BurstChecker:
             for key, expected in self._values.items():
                 payload = await node.store.read(key.packed)
                 value = None if payload is None else value_of(payload)
-                is_right = value == expected or (value is None and node.id not in ring.holders(key.packed))
+                is_right = value == expected or (value is None and node.id not in ring.replicas_of(key.packed))
                 self._expect(is_right, f"{node.name} alone has {value} instead of {expected}", key)
                 self._expect(node.order.stamp_of(key) == stamps[key], f"{node.name} has forgotten a write", key)
             await self._fleet.kill(device)
@@ -190,7 +190,7 @@ class BurstChecker:
             for key, value in self._values.items():
                 if value is None:
                     self._expect(key.packed not in node.store, f"{node.name} still holds a removed entry", key)
-                elif node.id in ring.holders(key.packed):
+                elif node.id in ring.replicas_of(key.packed):
                     self._expect(node.store.is_on_disk(key.packed), f"{node.name} lacks its replica", key)
         await self._check_listing(self._rng.choice(self._cluster.nodes), may_be_partial=False)
         if self._fleet.has_cloud:

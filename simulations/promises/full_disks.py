@@ -75,7 +75,7 @@ class FileRetentionCheck(RetentionCheck):
         if room > 0 and any(self._count_spare_slots(other) <= 0 for other in self._site.members):
             node = self._site.nodes[device]
             kept = (key for key in self.files if self._may_be_last_copy(device, key))
-            room -= sum(node.id not in node.ring().holders(key) for key in kept)
+            room -= sum(node.id not in node.ring().replicas_of(key) for key in kept)
         return room <= 0
 
     def has_lost_new_label(self, key: bytes) -> bool:
@@ -97,7 +97,7 @@ class FileRetentionCheck(RetentionCheck):
         node = self._site.nodes[device]
         ring = node.ring()
         counted, share = self._shares.get((device, ring), (0, 0))
-        share += sum(node.id in ring.holders(key) for key in self.files[counted:])
+        share += sum(node.id in ring.replicas_of(key) for key in self.files[counted:])
         self._shares[device, ring] = len(self.files), share
         return count_fitting_files(self._site.fleet.disk_bytes[device]) - share
 
@@ -142,11 +142,11 @@ class FullDiskChecker:
         site = self._site
         ring = site.nodes[site.members[0]].ring()
         room = {site.nodes[each].id: fill * count_fitting_files(site.fleet.disk_bytes[each]) for each in site.members}
-        used = Counter(node for key in self._retention.files for node in ring.holders(key))
+        used = Counter(node for key in self._retention.files for node in ring.replicas_of(key))
         keys: list[FeatureKey] = []
         while all(used[node] < room[node] for node in room):
             keys.append(self._create_key())
-            used.update(ring.holders(keys[-1].packed))
+            used.update(ring.replicas_of(keys[-1].packed))
         return keys
 
     def _count_disk_entries(self) -> int:

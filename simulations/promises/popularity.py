@@ -46,7 +46,7 @@ async def _run(seed: int) -> dict[str, int]:
                 frame = payload_for(numbered_key(rng.getrandbits(48), MODEL))
                 await replicas[0].writes.put(frame, is_fill=True)
             await asyncio.sleep(1)
-        copies = [(node, key) for node in replicas for key in popular if node.id in node.ring().holders(key.packed)]
+        copies = [(node, key) for node in replicas for key in popular if node.id in node.ring().replicas_of(key.packed)]
         for node, key in copies:
             if key.packed not in disks[node.id]:
                 problem = f"{node.name} has evicted the popular entry {key.digest.hex()[:8]}"

@@ -98,7 +98,7 @@ LIES: dict[str, tuple[Message, Sequence[bytes]]] = {
 def _key_routed_to(node: Node, liar: str) -> FeatureKey:
     """Return a key for which the node queries `liar` first."""
     keys = (FeatureKey(digest_of(struct.pack("<I", number)), IDENTITY) for number in range(10_000))
-    return next(key for key in keys if node.peer_selector.holders(key.packed)[:1] == [liar])
+    return next(key for key in keys if node.peer_selector.replicas_of(key.packed)[:1] == [liar])
 
 
 @pytest.mark.parametrize("lie", LIES)

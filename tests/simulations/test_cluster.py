@@ -145,7 +145,7 @@ async def test_batch_skips_low_fidelity_replicas() -> None:
     async with Cluster(3, copies=1) as cluster:
         coarse = await encoded_on(cluster.nodes[0], cluster, IMAGES[0])
         key = coarse.payload.key
-        owner = next(node for node in cluster.nodes if node.id == node.ring().holders(key.packed)[0])
+        owner = next(node for node in cluster.nodes if node.id == node.ring().replicas_of(key.packed)[0])
         requester = next(node for node in cluster.nodes if node is not owner)
         assert await requester.lookup.find_and_count(key) is not None
         fine = await owner.lookup.find_and_count(key, IMAGES[0], min_fidelity=0.9999999, scope=LookupScope.LOCAL)

@@ -141,7 +141,7 @@ def test_replica_is_located_through_directory() -> None:
             entry = next(
                 candidate
                 for candidate in map(_features, range(1000))
-                if cluster.nodes[0].peer_selector.holders(candidate.key.packed) == [cluster.nodes[1].id]
+                if cluster.nodes[0].peer_selector.replicas_of(candidate.key.packed) == [cluster.nodes[1].id]
             )
             for index in (2, 3):
                 assert cluster.nodes[index].store.put(entry)
@@ -172,7 +172,7 @@ def test_new_node_queries_peers_without_synced_directory() -> None:
     async def day() -> None:
         async with Cluster(5, copies=1, encoder=lambda index: None) as cluster:
             entries = [_features(number) for number in range(200)]
-            entry = next(m for m in entries if cluster.nodes[0].peer_selector.holders(m.key.packed)
+            entry = next(m for m in entries if cluster.nodes[0].peer_selector.replicas_of(m.key.packed)
                         == [cluster.nodes[1].id])  # fmt: skip
             assert cluster.nodes[2].store.put(entry)
             newcomer = await cluster.join()

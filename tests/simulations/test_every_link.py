@@ -49,7 +49,7 @@ async def test_entry_travels_once_to_each_owner_and_to_nobody_else(link: str, si
     ) as cluster:
         await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes))
         entry = create_entry(create_model(size), b"image")
-        owners = cluster.nodes[0].ring().holders(entry.key.packed)
+        owners = cluster.nodes[0].ring().replicas_of(entry.key.packed)
         writer = next(node for node in cluster.nodes if node.id not in owners)
         sent_before = cluster.network.bytes_sent
 
@@ -78,7 +78,7 @@ async def test_peer_that_is_three_times_as_fast_as_the_encoder_serves_the_result
         images: dict[str, list[bytes]] = {reader.id: [], holder.id: []}
         for number in range(100):
             image = b"image %d" % number
-            (owner,) = reader.ring().holders(cluster.key(image).packed)
+            (owner,) = reader.ring().replicas_of(cluster.key(image).packed)
             images[owner].append(image)
         for image in images[reader.id][:3]:  # The node times its encoder.
             await reader.lookup.find_and_count(cluster.key(image), image)

@@ -46,7 +46,7 @@ def payload_and_owners(cluster: Cluster, *, without: Node) -> tuple[Payload, lis
     nodes = {node.id: node for node in cluster.nodes}
     for number in range(1000):
         payload = features(b"%d" % number)
-        owners = without.ring().holders(payload.key.packed)
+        owners = without.ring().replicas_of(payload.key.packed)
         if without.id not in owners:
             return payload, [nodes[owner] for owner in owners]
     raise AssertionError("no such image")

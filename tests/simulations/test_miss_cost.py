@@ -40,7 +40,7 @@ async def test_miss_cost_is_encode_or_transfer_time() -> None:
         image = next(
             image
             for image in (b"%d" % number for number in range(100))
-            if cluster.nodes[0].id in cluster.nodes[0].ring().holders(cluster.key(image).packed)
+            if cluster.nodes[0].id in cluster.nodes[0].ring().replicas_of(cluster.key(image).packed)
         )
         key = cluster.key(image)
         await cluster.nodes[0].lookup.find_and_count(key, image)

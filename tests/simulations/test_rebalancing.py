@@ -56,7 +56,7 @@ def _is_placed(cluster: Cluster) -> bool:
     return all(node.rebalancer.is_done for node in nodes.values()) and all(
         holder in nodes and entry.key.packed in nodes[holder].store
         for entry in ENTRIES
-        for holder in ring.holders(entry.key.packed)
+        for holder in ring.replicas_of(entry.key.packed)
     )
 
 
@@ -64,7 +64,7 @@ async def _settled_holders(cluster: Cluster, entry: Payload) -> list[Node]:
     """Return the nodes that should hold `entry` after rebalancing."""
     await cluster.wait_until(lambda: all(node.rebalancer.is_done for node in cluster.nodes), 60.0)
     nodes = {node.id: node for node in cluster.nodes}
-    return [nodes[holder] for holder in cluster.nodes[0].ring().holders(entry.key.packed)]
+    return [nodes[holder] for holder in cluster.nodes[0].ring().replicas_of(entry.key.packed)]
 
 
 async def _read_continuously(cluster: Cluster, indices: Sequence[int]) -> None:
@@ -94,7 +94,7 @@ def test_new_member_receives_its_share_without_misses(replicas: int) -> None:
             newcomer_reader = asyncio.ensure_future(_read_continuously(cluster, [4]))
             assert await cluster.wait_until(lambda: _is_placed(cluster), 120.0) > REBALANCE_DELAY_S / 2
             moved = sum(node.stats.moved for node in cluster.nodes)
-            share = sum(newcomer.id in newcomer.ring().holders(entry.key.packed) for entry in ENTRIES)
+            share = sum(newcomer.id in newcomer.ring().replicas_of(entry.key.packed) for entry in ENTRIES)
             assert moved == share <= 1.3 * len(ENTRIES) * replicas / 5
             for task in (reader, newcomer_reader):
                 assert not task.done() or task.result()
@@ -133,7 +133,7 @@ def test_ring_change_during_rebalance_sends_no_duplicates() -> None:
             new = sum(
                 holder in (cluster.nodes[3].id, cluster.nodes[4].id)
                 for entry in ENTRIES
-                for holder in ring.holders(entry.key.packed)
+                for holder in ring.replicas_of(entry.key.packed)
             )
             # The slack covers transfers for the intermediate ring.
             assert sum(node.stats.moved for node in cluster.nodes) <= new + 100
@@ -151,7 +151,7 @@ def test_a_restarted_node_gets_back_only_what_it_lost() -> None:
             restarted = await cluster.restart(0)
             await cluster.wait_until(lambda: _is_placed(cluster), 60.0)
             await asyncio.sleep(10.0)
-            owned = sum(restarted.id in restarted.ring().holders(entry.key.packed) for entry in ENTRIES)
+            owned = sum(restarted.id in restarted.ring().replicas_of(entry.key.packed) for entry in ENTRIES)
             assert sum(node.stats.moved for node in cluster.nodes) == owned
 
     run(day())
@@ -333,7 +333,7 @@ async def test_status_follows_a_repair() -> None:
         await asyncio.sleep(2 * REBALANCE_DELAY_S)
         for node in cluster.nodes:
             for entry in ENTRIES:
-                if node.id in node.ring().holders(entry.key.packed):
+                if node.id in node.ring().replicas_of(entry.key.packed):
                     node.store.put(entry)
         node = cluster.nodes[2]
 

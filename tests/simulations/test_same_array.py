@@ -58,7 +58,7 @@ def test_the_requests_cover_every_path() -> None:
     async def scenario() -> list[tuple[Source, bytes]]:
         async with Cluster(NODES) as cluster:
             key = cluster.key(b"a photograph")
-            holders = cluster.nodes[0].ring().holders(key.packed)
+            holders = cluster.nodes[0].ring().replicas_of(key.packed)
             requester = next(node for node in cluster.nodes if node.id not in holders)
             holder = next(node for node in cluster.nodes if node.id in holders)
             results = []

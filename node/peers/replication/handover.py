@@ -90,7 +90,7 @@ class Handover:
         while True:
             wanted: dict[NodeId, list[bytes]] = defaultdict(list)
             for key in batch:
-                for node in self._ring.holders(key):
+                for node in self._ring.replicas_of(key):
                     wanted[node].append(key)
             queries = (self._peers.has(node, keys, QUERY_TIMEOUT_S, is_handover=True) for node, keys in wanted.items())
             responses = dict(zip(wanted, await asyncio.gather(*queries), strict=True))

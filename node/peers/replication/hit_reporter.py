@@ -87,7 +87,7 @@ class HitReporter:
         """Move the logged hits to the reports for their replicas among `members`."""
         ring = self._selector.rings.ring()
         for count, key in enumerate(self._store.hits.take_served(), start=1):
-            for node in ring.holders(key):
+            for node in ring.replicas_of(key):
                 if node in members:
                     self._unsent[node][key] = None
             if count % messages.KEYS_MAX == 0:

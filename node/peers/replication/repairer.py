@@ -271,7 +271,7 @@ class Repairer:
     def _find_gaps(self, keys: list[bytes], ring: Ring, *, includes_untracked: bool) -> Iterator[tuple[bytes, NodeId]]:
         """Yield each of `keys` with each reachable replica that does not list it and may accept it."""
         for key in keys:
-            for node in ring.holders(key):
+            for node in ring.replicas_of(key):
                 if node == self._me or self._directory.lists(node, key) or self._peers.is_unreachable(node):
                     continue
                 is_comparable = includes_untracked or self._directory.has_complete_list(node)
@@ -324,7 +324,7 @@ class Repairer:
     async def _send(self, node: NodeId, keys: list[bytes]) -> None:
         """Send `node` the `keys` that it is still a replica of, and have the next pass check the result."""
         ring = self._rings.ring()
-        keys = [key for key in keys if node in ring.holders(key)]
+        keys = [key for key in keys if node in ring.replicas_of(key)]
         if not keys:
             return
         # Gaps arise where entries are written, however small that device's disk is.

@@ -80,7 +80,7 @@ async def test_label_restores_features_that_were_evicted_before_it_arrived_unles
 async def test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_protection():
     async with running(3) as fleet:
         node, *replicas = fleet.cluster.nodes
-        number = next(n for n in FILES if node.id not in node.ring().holders(key_of(n).packed))
+        number = next(n for n in FILES if node.id not in node.ring().replicas_of(key_of(n).packed))
         await store(node, [number])
         await asyncio.sleep(3)
         features = (await node.lookup.find_and_count(key_of(number))).payload
@@ -136,7 +136,7 @@ async def test_device_that_joins_under_camera_traffic_gets_its_files():
         await asyncio.sleep(NOTICE_S)
         frames += await film(fleet.cluster.nodes[0], DISK_IMAGES)
         keys = [key.packed for number in FILES for key in (key_of(number), record_key(key_of(number)))]
-        assigned = [key for key in keys if newcomer.id in newcomer.ring().holders(key)]
+        assigned = [key for key in keys if newcomer.id in newcomer.ring().replicas_of(key)]
         assert assigned
         assert all(map(newcomer.store.files.is_protected, assigned))
         assert (select_kept(fleet, FILES, 2), select_protected(fleet, frames)) == (FILES, [])
@@ -232,7 +232,7 @@ async def test_spare_copies_do_not_count_as_part_of_the_library():
         await index(node, FILES)
         await asyncio.sleep(NOTICE_S)
         keys = [key_of(number).packed for number in FILES]
-        replicas = [key for key in keys if node.id in node.ring().holders(key)]
+        replicas = [key for key in keys if node.id in node.ring().replicas_of(key)]
         assert (
             list(filter(node.store.files.is_protected, keys)) == replicas != list(filter(node.store.is_on_disk, keys))
         )

@@ -153,7 +153,7 @@ async def test_hung_replica_does_not_hide_another_holder(way):
         node, hung, other = await cluster.start_many(3, encoder=None, replicas=1)
         await other.encoders.announce(MINE, 1000)
         await asyncio.sleep(60)
-        entries = [entry for entry in build_entries(30) if node.ring().holders(entry.key.packed) == (hung.id,)]
+        entries = [entry for entry in build_entries(30) if node.ring().replicas_of(entry.key.packed) == (hung.id,)]
         for entry in entries:
             other.store.put(entry)
         await asyncio.sleep(10)  # The directory lists them.

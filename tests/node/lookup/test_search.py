@@ -23,7 +23,7 @@ async def start_six(cluster: LocalCluster, **options) -> tuple[LocalNode, list[L
     node = await cluster.start(**options)
     peers = {peer.id: peer for peer in [await cluster.start(name) for name in "abcde"]}
     await cluster.join(node, *peers.values())
-    replicas = [peers.pop(holder) for holder in node.peer_selector.holders(KEY.packed) if holder != node.id]
+    replicas = [peers.pop(holder) for holder in node.peer_selector.replicas_of(KEY.packed) if holder != node.id]
     return node, replicas, peers.popitem()[1]
 
 

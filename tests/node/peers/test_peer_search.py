@@ -71,7 +71,7 @@ async def test_arriving_result_gets_the_models_whole_time_unless_the_peer_has_be
 async def test_congested_replicas_are_asked_last_and_one_at_a_time(has_other_holder):
     async with Cluster(4) as cluster:
         key = FeatureKey(bytes(32), EncoderIdentity.declared("mine", "1"))
-        replicas = [node for node in cluster.nodes if node.id in node.ring().holders(key.packed)]
+        replicas = [node for node in cluster.nodes if node.id in node.ring().replicas_of(key.packed)]
         reader, other = (node for node in cluster.nodes if node not in replicas)
         for node in replicas + [other] * has_other_holder:
             node.store.put(payloads.encode(np.ones((1, 8), np.float32), key))
@@ -92,7 +92,7 @@ async def start_site(link, count, tokens=100, *, is_stored=True):
     async with Cluster(3, link=links.__getitem__, memory_bytes=64 << 20) as cluster:
         reader, *holders = cluster.nodes
         keys = (FeatureKey(bytes([number]) * 32, EncoderIdentity.declared("mine", "1")) for number in range(256))
-        keys = list(islice((key for key in keys if reader.id not in reader.ring().holders(key.packed)), count))
+        keys = list(islice((key for key in keys if reader.id not in reader.ring().replicas_of(key.packed)), count))
         entry = payloads.encode(np.random.default_rng(0).standard_normal((tokens, 1000), np.float32), keys[0])
         for node, key in product(holders, keys if is_stored else ()):
             node.store.put(entry.with_key(key))

@@ -149,7 +149,7 @@ async def test_canceled_request_is_timed_but_is_no_failure(harness: SelectorHarn
 
 
 async def test_owner_is_first_available_holder(harness: SelectorHarness) -> None:
-    first, second = harness.selector.rings.ring().holders(KEY)
+    first, second = harness.selector.rings.ring().replicas_of(KEY)
     assert harness.selector.owner(KEY) == first
     if first != "me":
         await harness.fail(first, FAILURES_MAX)

@@ -30,14 +30,14 @@ class Site:
         self.reader, *self.holders = cluster.nodes
         self.requests = self.reader.peer_selector.get_many = Mock(wraps=self.reader.peer_selector.get_many)
         keys = (FeatureKey(digest_of(b"%d" % number), EncoderIdentity.declared("mine", "1")) for number in count())
-        self._keys = (key for key in keys if self.reader.id not in self.reader.ring().holders(key.packed))
+        self._keys = (key for key in keys if self.reader.id not in self.reader.ring().replicas_of(key.packed))
         self._entry = payloads.encode(np.random.default_rng(0).random((100, 1000), np.float32), next(self._keys))
 
     async def store(self, entries=BATCH, copies=2):
         keys = list(islice(self._keys, entries))
         for key in keys:
             for node in self.holders:
-                if node.id in node.ring().holders(key.packed)[:copies]:
+                if node.id in node.ring().replicas_of(key.packed)[:copies]:
                     node.store.put(self._entry.with_key(key))
         await asyncio.sleep(5 if copies == 2 else 0)
         return keys

@@ -19,7 +19,7 @@ def moves(before: Ring, after: Ring, keys: list[bytes] = KEYS) -> dict[tuple[str
     """Return the senders for each (new holder, key), assuming that the surviving holders still have their keys."""
     transfers: dict[tuple[str, bytes], list[str]] = {}
     for key in keys:
-        survivors = [node for node in before.holders(key) if node in after.nodes]
+        survivors = [node for node in before.replicas_of(key) if node in after.nodes]
         for sender in survivors:
             others = [node for node in survivors if node != sender]
             for node in rebalance_targets(key, sender, before, after, lambda key, others=others: others):  # type: ignore[misc]
@@ -40,9 +40,9 @@ def test_exactly_one_previous_holder_sends_key_to_each_new_holder(before: range,
     expected = {
         (node, key)
         for key in keys
-        if any(holder in new.nodes for holder in old.holders(key))
-        for node in new.holders(key)
-        if node not in old.holders(key)
+        if any(holder in new.nodes for holder in old.replicas_of(key))
+        for node in new.replicas_of(key)
+        if node not in old.replicas_of(key)
     }
     assert set(transfers) == expected
     assert all(len(senders) == 1 for senders in transfers.values())
@@ -58,8 +58,8 @@ def test_a_join_moves_no_more_than_the_newcomers_share(size: int) -> None:
 
 def test_one_caching_node_sends_key_if_no_previous_holder_remains() -> None:
     before, after = ring(*range(6)), ring(*range(2, 6))
-    lost = next(key for key in KEYS if set(before.holders(key)) == {"node-00", "node-01"})
-    new = list(after.holders(lost))
+    lost = next(key for key in KEYS if set(before.replicas_of(key)) == {"node-00", "node-01"})
+    new = list(after.replicas_of(lost))
     caching_nodes = [node for node in after.nodes if node not in new]
     assert len(caching_nodes) == 2
     senders = [
@@ -74,8 +74,8 @@ def test_one_caching_node_sends_key_if_no_previous_holder_remains() -> None:
 
 def test_next_previous_holder_replaces_one_that_lost_key() -> None:
     before, after = ring(*range(8)), ring(*range(9))
-    key = next(key for key in KEYS if "node-08" in after.holders(key))
-    first, second = before.holders(key)
+    key = next(key for key in KEYS if "node-08" in after.replicas_of(key))
+    first, second = before.replicas_of(key)
     assert rebalance_targets(key, second, before, after, lambda key: [first]) == []
     assert rebalance_targets(key, second, before, after, lambda key: []) == ["node-08"]
     assert rebalance_targets(key, first, before, after, lambda key: [second]) == ["node-08"]
@@ -93,6 +93,6 @@ def test_first_rebalance_sends_cached_keys_even_if_a_new_holder_reports_them():
 def test_directory_is_not_consulted_for_a_key_that_stays_or_by_its_previous_owner():
     before, after = ring(0, 1), ring(0, 1, 2)
     for key in KEYS[:50]:
-        owner, replica = before.holders(key)
-        moves_to = [node for node in after.holders(key) if node == "node-02"]
+        owner, replica = before.replicas_of(key)
+        moves_to = [node for node in after.replicas_of(key) if node == "node-02"]
         assert rebalance_targets(key, owner if moves_to else replica, before, after, pytest.fail) == moves_to

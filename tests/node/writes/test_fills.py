@@ -22,7 +22,7 @@ def test_each_place_that_may_hold_the_value_is_enough(doubt):
     elif doubt == "cloud":
         cloud.entries[key] = b"value"
     selector = Mock(me="me")
-    selector.rings.ring().holders.return_value, selector.rings.previous_holders.return_value = ["me"], ["peer"]
+    selector.rings.ring().replicas_of.return_value, selector.rings.previous_replicas.return_value = ["me"], ["peer"]
     selector.peers = Mock(
         reported_holders=lambda key: ["peer"] * (doubt == "listed"),
         is_healthy=lambda node: doubt != "unhealthy",

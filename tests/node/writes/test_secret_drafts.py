@@ -43,7 +43,7 @@ def list_stored(cluster, field="secret"):
 
 def list_outsiders(cluster):
     """Return the nodes that are no replicas of the secret."""
-    holders = cluster.nodes[0].peer_selector.rings.ring().holders(KEY.packed)
+    holders = cluster.nodes[0].peer_selector.rings.ring().replicas_of(KEY.packed)
     return [node for node in cluster.nodes if node.id not in holders]
 
 

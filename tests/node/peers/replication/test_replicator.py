@@ -49,7 +49,7 @@ async def test_entry_is_sent_only_to_its_replicas() -> None:
         node, *peers = await cluster.start_many(4)
         for payload in PAYLOADS:
             key = payload.key.packed
-            others = set(node.ring().holders(key)) - {node.id}
+            others = set(node.ring().replicas_of(key)) - {node.id}
             assert set((await node.replicator.replicate([payload], now())).accepted[key]) == others
             assert {peer.id for peer in peers if key in peer.store} == others
 
@@ -60,7 +60,7 @@ async def test_next_node_substitutes_for_refusing_replica() -> None:
         node, full, *_ = await cluster.start_many(4)
         full.store.memory.capacity_bytes = 1
         for payload in PAYLOADS:
-            holders = node.ring().holders(payload.key.packed)
+            holders = node.ring().replicas_of(payload.key.packed)
             replicas = await node.replicator.replicate([payload], now())
             assert len(replicas.accepted[payload.key.packed]) == len(set(holders) - {node.id})
 
@@ -69,7 +69,7 @@ async def test_next_node_substitutes_for_refusing_replica() -> None:
 async def test_silent_replica_gets_one_substitute() -> None:
     async with LocalCluster() as cluster:
         node, *peers = await cluster.start_many(6)
-        payload = next(each for each in PAYLOADS if node.id in node.ring().holders(each.key.packed))
+        payload = next(each for each in PAYLOADS if node.id in node.ring().replicas_of(each.key.packed))
         for peer in peers:
             await node.roster.connections.connect(peer.id, 1.0)
             cluster.network.freeze(peer.host)
@@ -97,9 +97,9 @@ async def test_handover_sends_only_the_entries_that_no_replica_has() -> None:
         node, peers, ring = await start_leaving_node(cluster, 3)
         stores = {peer.id: peer.store for peer in peers}
         for payload in PAYLOADS[5:]:
-            stores[ring.holders(payload.key.packed)[1]].put(payload)
+            stores[ring.replicas_of(payload.key.packed)[1]].put(payload)
         assert await hand_over(node, ring, 10.0) == (5, True)
-        assert all(payload.key.packed in stores[ring.holders(payload.key.packed)[0]] for payload in PAYLOADS[:5])
+        assert all(payload.key.packed in stores[ring.replicas_of(payload.key.packed)[0]] for payload in PAYLOADS[:5])
         assert sum(entry_counts(peers)) == len(PAYLOADS)
 
 
