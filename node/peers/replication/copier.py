@@ -213,7 +213,7 @@ class Copier:
 
     async def _read(self, node: NodeId, key: bytes) -> Payload | None:
         payload = await self._store.read(key)
-        if payload is None and key in self._store:  # The disk was too slow. A later pass finds the gap again.
+        if payload is None and key in self._store:  # The disk was too slow. A later pass finds the key again.
             self.progress[node].record_failure(self._now())
         return payload
 

@@ -1,10 +1,10 @@
 """Anti-entropy: compares this node's keys with the members' key lists, and sends each replica what it lacks.
 
-A *missing replica*, or `gap` in the code, is a key that this node holds and that one of its replicas does not list.
+A *missing replica* is a key that this node holds and that one of its replicas does not list.
 Its cause does not matter. The first holder on the ring sends the entry, and the others take over if it stays missing.
 `list_changes.py` chooses the keys to compare.
 
-A pass only queues the gaps, so it never waits for a transfer. A member with more gaps than its part of the queue
+A pass only queues the copies, so it never waits for a transfer. A member that lacks more than its part of the queue
 holds gets a scan of its own, which advances at that member's pace.
 """
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 INTERVAL_S_PER_MEMBER = 2.0
 INTERVAL_MIN_S = 5.0
 INTERVAL_MAX_S = 30.0
-# The other holders wait for as long as the first one has closed a gap within this time.
+# The other holders wait for as long as the first one has restored a replica within this time.
 TAKEOVER_S = 20.0
 # A member whose key list is not tracked is asked about all of its keys at most this often.
 UNTRACKED_INTERVAL_S = 600.0
@@ -47,15 +47,15 @@ UNTRACKED_INTERVAL_S = 600.0
 
 @dataclass(slots=True)
 class _Wait:
-    """The gaps of one replica that are left to other holders: their lowest number so far, and when it was reached."""
+    """The keys that one replica lacks and other holders should send: their lowest count so far, and its time."""
 
-    gaps: int
+    missing: int
     since: float
     is_over: bool = False
 
 
 class Repairer:
-    """Closes the gaps of one node's entries while the ring is stable. `Rebalancer` runs its passes."""
+    """Restores the missing replicas of one node's entries while the ring is stable. `Rebalancer` runs its passes."""
 
     def __init__(
         self,
@@ -99,20 +99,20 @@ class Repairer:
 
     @property
     def is_done(self) -> bool:
-        """Whether every change to the key lists has been compared, and no gap remains to be closed."""
+        """Whether every change to the key lists has been compared, and no missing replica remains to be sent."""
         if any(each.refusals.retry_at < math.inf for each in self._copier.receivers.values()):
             return False
         if self._queue or self._scans or self._overflowed:
             return False
         return not (self._changes.has_keys or self._changes.needs_scan or self._unlisted)
 
-    def count_gaps(self) -> int:
+    def count_missing(self) -> int:
         """Estimate how many copies the replicas lack, among those that they would accept."""
-        gaps = self._failed | self._failed_before
+        missing = self._failed | self._failed_before
         for node, progress in self._copier.progress.items():
             if progress.is_waiting:
-                gaps[node] = max(gaps[node], self._queue.count(node), node in self._scans)
-        return gaps.total()
+                missing[node] = max(missing[node], self._queue.count(node), node in self._scans)
+        return missing.total()
 
     def _is_sending_to(self, node: NodeId) -> bool:
         return self._queue.count(node) > 0 or node in self._scans or node in self._overflowed
@@ -128,7 +128,7 @@ class Repairer:
         self._changes.add_all()
 
     def on_reconnected(self, node: NodeId) -> None:
-        """Look for the gaps of `node`, which were ignored while it was unreachable."""
+        """Look for the keys that `node` lacks, which were ignored while it was unreachable."""
         self._copier.progress[node].failing_since = math.inf
         self.reconsider(node)
 
@@ -185,7 +185,7 @@ class Repairer:
         return self._changes.has_keys or bool(self._unlisted) or self._is_scan_due()
 
     def _forget_failures(self) -> None:
-        """Forget the failures that the last pass did not repeat. Those gaps have been closed in another way."""
+        """Forget the failures that the last pass did not repeat. Those replicas were restored in another way."""
         self._failed_before = self._failed
         self._failed = Counter()
         for node, progress in self._copier.progress.items():
@@ -233,13 +233,13 @@ class Repairer:
         """Compare the keys that are due, and queue the missing copies. A change of the members ends the pass."""
         is_complete = False
         try:
-            is_complete = await self._queue_gaps(self._rings.ring())
+            is_complete = await self._queue_missing(self._rings.ring())
         finally:
             self._schedule_pass()
             if not is_complete:
                 self.compare_all()
 
-    async def _queue_gaps(self, ring: Ring) -> bool:
+    async def _queue_missing(self, ring: Ring) -> bool:
         self._copier.forget_departed()
         await self._review_unlisted(ring.replicas)
         plan: dict[NodeId, list[bytes]] = defaultdict(list)
@@ -248,7 +248,7 @@ class Repairer:
             if not self._is_current(ring):
                 return False
             started = self._now()
-            for key, node in self._find_gaps(keys, ring, includes_untracked=is_hinted):
+            for key, node in self._find_missing(keys, ring, with_untracked=is_hinted):
                 is_tracked = self._directory.has_complete_list(node)
                 if is_tracked and self._is_rebalancing_to(node):
                     continue  # All keys are compared when rebalancing ends.
@@ -268,13 +268,13 @@ class Repairer:
     def _is_current(self, ring: Ring) -> bool:
         return self._is_stable() and ring is self._rings.ring()
 
-    def _find_gaps(self, keys: list[bytes], ring: Ring, *, includes_untracked: bool) -> Iterator[tuple[bytes, NodeId]]:
+    def _find_missing(self, keys: list[bytes], ring: Ring, *, with_untracked: bool) -> Iterator[tuple[bytes, NodeId]]:
         """Yield each of `keys` with each reachable replica that does not list it and may accept it."""
         for key in keys:
             for node in ring.replicas_of(key):
                 if node == self._me or self._directory.lists(node, key) or self._peers.is_unreachable(node):
                     continue
-                is_comparable = includes_untracked or self._directory.has_complete_list(node)
+                is_comparable = with_untracked or self._directory.has_complete_list(node)
                 if is_comparable and self._copier.may_accept(node, key) and key in self._store:
                     yield key, node
 
@@ -290,16 +290,16 @@ class Repairer:
         return node in self._waits and self._waits[node].is_over
 
     def _update_waits(self, left_to_others: Counter[NodeId]) -> None:
-        """Take over the gaps of a replica once their number has stopped falling."""
+        """Take over the keys that a replica lacks once their number has stopped falling."""
         now = self._now()
         waits = {}
-        for node, wait in self._waits.items():  # This pass has not seen the gaps that are queued or that need a scan.
+        for node, wait in self._waits.items():  # This pass has not seen the keys that are queued or that need a scan.
             if wait.is_over and (self._is_sending_to(node) or self._changes.needs_scan):
                 waits[node] = wait
-        for node, gaps in left_to_others.items():
-            wait = waits[node] = self._waits.get(node) or _Wait(gaps, now)
-            if gaps < wait.gaps:
-                wait.gaps = gaps
+        for node, missing in left_to_others.items():
+            wait = waits[node] = self._waits.get(node) or _Wait(missing, now)
+            if missing < wait.missing:
+                wait.missing = missing
                 wait.since = now
             wait.is_over |= now - wait.since >= TAKEOVER_S
         self._waits = waits
@@ -327,7 +327,7 @@ class Repairer:
         keys = [key for key in keys if node in ring.replicas_of(key)]
         if not keys:
             return
-        # Gaps arise where entries are written, however small that device's disk is.
+        # Replicas go missing where entries are written, however small that device's disk is.
         share = max(self._copier.share_among(ring.nodes), 1 / len(ring.nodes))
         declined = None
         try:
@@ -350,13 +350,13 @@ class Repairer:
     async def _scan(self, node: NodeId) -> None:
         is_complete = False
         try:
-            is_complete = await self._send_all_gaps(node, self._rings.ring())
+            is_complete = await self._send_all_missing(node, self._rings.ring())
         finally:
             del self._scans[node]
             if not is_complete:
                 self.compare_all()
 
-    async def _send_all_gaps(self, node: NodeId, ring: Ring) -> bool:
+    async def _send_all_missing(self, node: NodeId, ring: Ring) -> bool:
         """Compare every key with the list of `node`, and send what it lacks. Return False if that is interrupted."""
         batch: list[bytes] = []
         for keys in self._store.scan_keys():
@@ -364,7 +364,7 @@ class Repairer:
                 return False
             async with self._scanning:
                 started = self._now()
-                for key, replica in self._find_gaps(keys, ring, includes_untracked=False):
+                for key, replica in self._find_missing(keys, ring, with_untracked=False):
                     if replica == node and (self._has_taken_over(node) or self.is_first_holder(key, ring)):
                         batch.append(key)
                 await asyncio.sleep(rest_s(self._now() - started))
