@@ -226,7 +226,7 @@ async def _measure_waits() -> list[list[str]]:
             waited_s = await cluster.wait_until(lambda moved=moved: holder.stats.moved > moved, REPAIR_TIMEOUT_S)
             cpu_s = time.process_time() - started
             await asyncio.sleep(20)
-            hidden = LARGE_ENTRIES - len(replica.store.memory)  # By colliding fingerprints.
+            hidden = LARGE_ENTRIES - len(replica.store.memory)  # By colliding key hashes.
             rows.append([f"{lost:,}", f"{waited_s:.0f}", f"{cpu_s:.0f}", f"{waited_s + 2 * cpu_s:.0f}", str(hidden)])
     return rows
 

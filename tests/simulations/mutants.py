@@ -92,7 +92,7 @@ BUGS = {
     "encodes-are-not-replicated": ("burst", Replicator, "replicate_in_background", replicate_nothing),
     "hints-are-dropped": ("burst", ListChanges, "add_key", returning()),
     "overflow-starts-no-scan": ("burst", ListChanges, "add_all", returning()),
-    "lost-replica-is-not-noticed": ("burst", ListChanges, "add_fingerprints", returning()),
+    "lost-replica-is-not-noticed": ("burst", ListChanges, "add_key_hashes", returning()),
     "recovered-disk-stays-silent": ("promises", RepairRequester, "poll", returning(False)),
     "copies-displace-replicas": ("promises", Placement, "role_of", returning(Role.REPLICA)),
     "hits-are-not-reported": ("popularity", HitLog, "take_served", returning([])),

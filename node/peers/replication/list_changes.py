@@ -17,7 +17,7 @@ ROUTINE_PAUSE_S_PER_ENTRY = 0.005
 
 
 class ListChanges:
-    """The keys and fingerprints that the next passes must compare."""
+    """The keys and key hashes that the next passes must compare."""
 
     def __init__(self, hints_max: int) -> None:
         self.hints_max = hints_max
@@ -25,7 +25,7 @@ class ListChanges:
         """These skip one pass, because their replicas may be receiving them or may not have listed them yet."""
         self.lost_hints = 0
         self._due_keys: dict[bytes, None] = {}
-        self._fingerprints: set[int] = set()
+        self._key_hashes: set[int] = set()
         self._needs_all = False
         self._pause_s_per_entry = math.inf
         self._scanned_at = -math.inf
@@ -36,7 +36,7 @@ class ListChanges:
 
     @property
     def needs_scan(self) -> bool:
-        return self._needs_all or bool(self._fingerprints)
+        return self._needs_all or bool(self._key_hashes)
 
     def add_key(self, key: bytes) -> None:
         if len(self.new_keys) < self.hints_max:
@@ -53,12 +53,12 @@ class ListChanges:
             self.lost_hints += 1
             self.add_all()
 
-    def add_fingerprints(self, fingerprints: Collection[int], *, is_urgent: bool) -> None:
-        """Request a scan for the keys with these `fingerprints`."""
-        if len(self._fingerprints) + len(fingerprints) > self.hints_max:
+    def add_key_hashes(self, key_hashes: Collection[int], *, is_urgent: bool) -> None:
+        """Request a scan for the keys with these `key_hashes`."""
+        if len(self._key_hashes) + len(key_hashes) > self.hints_max:
             self.add_all(is_urgent=is_urgent)
-        elif fingerprints:
-            self._fingerprints.update(fingerprints)
+        elif key_hashes:
+            self._key_hashes.update(key_hashes)
             self._shorten_pause(is_urgent)
 
     def add_all(self, *, is_urgent: bool = True) -> None:
@@ -84,10 +84,10 @@ class ListChanges:
         return self.needs_scan and now >= self._scanned_at + self._pause_s_per_entry * entries
 
     def take_scan(self, now: float) -> set[int] | None:
-        """Return the fingerprints to look for, or None if all keys must be compared."""
-        fingerprints = None if self._needs_all else self._fingerprints
-        self._fingerprints = set()
+        """Return the key hashes to look for, or None if all keys must be compared."""
+        key_hashes = None if self._needs_all else self._key_hashes
+        self._key_hashes = set()
         self._needs_all = False
         self._pause_s_per_entry = math.inf
         self._scanned_at = now
-        return fingerprints
+        return key_hashes

@@ -6,7 +6,7 @@ import math
 
 import xxhash
 
-from ...directory.fingerprint_set import FingerprintSet
+from ...directory.key_hash_set import KeyHashSet
 
 # A replica also refuses a sender that has yet to catch up on deletes, so each value gets one more attempt.
 RETRY_S = 45.0
@@ -17,9 +17,9 @@ class Refusals:
     """Keeps an entry that is outdated, expired or too large for a replica from being sent in every pass."""
 
     def __init__(self) -> None:
-        self._once = FingerprintSet("Q")
-        self._twice = FingerprintSet("Q")
-        self._recent = FingerprintSet("Q")  # Those that wait for their second attempt.
+        self._once = KeyHashSet("Q")
+        self._twice = KeyHashSet("Q")
+        self._recent = KeyHashSet("Q")  # Those that wait for their second attempt.
         self.retry_at = math.inf
         """When to call `allow_retries`."""
 
@@ -39,7 +39,7 @@ class Refusals:
             self._twice.add(value)
 
     def allow_retries(self) -> None:
-        self._recent = FingerprintSet("Q")
+        self._recent = KeyHashSet("Q")
         self.retry_at = math.inf
 
     def forbids(self, key: bytes, stamp: int) -> bool:

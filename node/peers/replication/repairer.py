@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ....common.tasks import Job, spawn
-from ....protocol.fingerprints import fingerprint
+from ....protocol.key_hashes import hash_key
 from ....protocol.messages import KEYS_MAX
 from ...tiers.tier import in_batches
 from .copier import Terms
@@ -79,7 +79,7 @@ class Repairer:
         self._copier = copier
         self._now = now
         self._changes = ListChanges(hints_max)
-        self._unlisted: list[tuple[NodeId, int]] = []  # The fingerprints that members have dropped since the last pass.
+        self._unlisted: list[tuple[NodeId, int]] = []  # The key hashes that members have dropped since the last pass.
         self._waits: dict[NodeId, _Wait] = {}
         self._queue = CopyQueue("Repair", self._send)
         self._overflowed: dict[NodeId, None] = {}  # The members whose own scan has yet to start.
@@ -143,14 +143,14 @@ class Repairer:
         if self._peers.peer_ids():  # Otherwise, the next member starts a comparison of all keys.
             self._changes.add_key(key)
 
-    def _on_unlisted(self, node: NodeId, fingerprints: Sequence[int]) -> None:
+    def _on_unlisted(self, node: NodeId, key_hashes: Sequence[int]) -> None:
         is_full = self._copier.receivers[node].is_full
         if is_full and not self._count_protected_bytes():
             return
-        if len(self._unlisted) + len(fingerprints) > self._changes.hints_max:
+        if len(self._unlisted) + len(key_hashes) > self._changes.hints_max:
             self._changes.add_all(is_urgent=not is_full)
         else:
-            self._unlisted += [(node, each) for each in fingerprints]
+            self._unlisted += [(node, each) for each in key_hashes]
 
     def _count_protected_bytes(self) -> int:
         return 0 if self._store.disk is None else self._store.disk.tier.protected_bytes
@@ -208,10 +208,10 @@ class Repairer:
             for node, unlisted in batch:
                 if not self._directory.journal.is_listed(unlisted):
                     continue
-                holders = self._directory.holders_of_fingerprint(unlisted)
+                holders = self._directory.holders_of_key_hash(unlisted)
                 if node not in holders:
                     is_urgent = 1 + len(holders) < replicas and not self._copier.receivers[node].is_full
-                    self._changes.add_fingerprints([unlisted], is_urgent=is_urgent)
+                    self._changes.add_key_hashes([unlisted], is_urgent=is_urgent)
             await asyncio.sleep(0)
 
     def _select_keys(self) -> Iterator[tuple[list[bytes], bool]]:
@@ -224,7 +224,7 @@ class Repairer:
         wanted = self._changes.take_scan(self._now())
         for keys in self._store.scan_keys() if len(self._rings.ring().nodes) > 1 else ():
             if wanted is not None:
-                keys = [key for key in keys if fingerprint(key) in wanted]
+                keys = [key for key in keys if hash_key(key) in wanted]
             yield [key for key in keys if key not in hinted and not self._changes.is_pending(key)], False
 
     # -- a pass -------------------------------------------------------------------------------------------------

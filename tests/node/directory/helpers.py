@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from edgecache.node.directory.directory import Directory
 from edgecache.node.directory.journal import Journal
-from edgecache.protocol import fingerprints
+from edgecache.protocol import key_hashes
 
 NAMES = ("a", "b", "c")
 
@@ -12,7 +12,7 @@ NAMES = ("a", "b", "c")
 def snapshot_of(journal, peer_version=0, **options):
     keys, blob = journal.build_response(peer_version, **options)
     assert keys.since == 0
-    return set(fingerprints.unpack(keys.added, blob))
+    return set(key_hashes.unpack(keys.added, blob))
 
 
 def key(number: int) -> bytes:

@@ -9,7 +9,7 @@ from edgecache.node.directory import directory
 from edgecache.node.directory import directory as limits
 from edgecache.node.directory.directory import TRACKED_MAX, Directory
 from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, Journal, boot_of
-from edgecache.protocol import datagrams, fingerprints, messages
+from edgecache.protocol import datagrams, key_hashes, messages
 from edgecache.protocol.datagrams import Changes, DirectoryUpdate
 from edgecache.protocol.errors import RemoteProtocolError
 from edgecache.protocol.messages import Keys
@@ -147,12 +147,12 @@ def test_long_list_is_whole(count):
     local, remote = Node("a"), Node("b")
     remote.put(*range(count))
     local.probe_peer(remote)
-    assert list(local.directory.fingerprints("b")) == sorted(set(map(fingerprints.fingerprint, remote.stored)))
+    assert list(local.directory.key_hashes("b")) == sorted(set(map(key_hashes.hash_key, remote.stored)))
     assert not local.directory.partial_peers()
 
 
-def test_key_stays_listed_when_another_with_its_fingerprint_is_evicted_or_missed(monkeypatch):
-    monkeypatch.setattr(fingerprints, "fingerprint", lambda key: 7)
+def test_key_stays_listed_when_another_with_its_key_hash_is_evicted_or_missed(monkeypatch):
+    monkeypatch.setattr(key_hashes, "hash_key", lambda key: 7)
     local, remote = Node("a"), Node("b")
     remote.put(1, 2)
     local.probe_peer(remote)
@@ -222,7 +222,7 @@ def test_malformed_datagram_update_is_rejected(update: DirectoryUpdate) -> None:
 )
 def test_malformed_tcp_update_is_rejected_without_effect(keys: Keys, blob: bytes) -> None:
     directory = Directory("a", _journal())
-    directory.apply_update("b", DirectoryUpdate(VERSION + 1, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
+    directory.apply_update("b", DirectoryUpdate(VERSION + 1, 0, Changes(0, key_hashes.encode_list([7]), b"")), 2)
     with pytest.raises(RemoteProtocolError):
         directory.apply_response("b", keys, blob)
     assert (directory.entries, directory.version_of("b")) == (1, VERSION + 1)
@@ -231,8 +231,8 @@ def test_malformed_tcp_update_is_rejected_without_effect(keys: Keys, blob: bytes
 
 def test_changes_from_an_unknown_version_are_ignored() -> None:
     directory = Directory("a", _journal())
-    directory.apply_update("b", DirectoryUpdate(VERSION + 5, 0, Changes(0, fingerprints.encode_list([7]), b"")), 2)
-    added = fingerprints.encode_list([8])
+    directory.apply_update("b", DirectoryUpdate(VERSION + 5, 0, Changes(0, key_hashes.encode_list([7]), b"")), 2)
+    added = key_hashes.encode_list([8])
     assert directory.apply_update("b", DirectoryUpdate(VERSION + 9, 0, Changes(VERSION + 7, added, b"")), 2)  # a gap
     assert directory.apply_update("b", DirectoryUpdate(VERSION + 4, 0, Changes(VERSION + 2, added, b"")), 2)  # late
     directory.apply_response("c", Keys(0, VERSION, 0, 0), b"")  # The peer has since left.
@@ -324,7 +324,7 @@ TestAnyOrder = AnyOrder.TestCase
 
 def test_versions_of_two_boots_differ() -> None:
     assert boot_of(VERSION + 3) == boot_of(VERSION) != boot_of(2 * VERSION)
-    assert array("I").itemsize == fingerprints.FINGERPRINT_BYTES
+    assert array("I").itemsize == key_hashes.KEY_HASH_BYTES
 
 
 def test_list_of_the_earliest_departure_is_dropped_at_the_limit(monkeypatch):
@@ -350,7 +350,7 @@ def test_memory_use_includes_replicas_and_the_own_list_with_its_snapshot():
     node, _ = knowing_b(1, 2, 3)
     node.put(4)
     _, blob = node.directory.journal.build_response(0)
-    assert node.directory.nbytes == 3 * fingerprints.FINGERPRINT_BYTES + 8 + len(blob)
+    assert node.directory.nbytes == 3 * key_hashes.KEY_HASH_BYTES + 8 + len(blob)
 
 
 def test_fetched_list_ends_the_misses_and_counts_as_announced():

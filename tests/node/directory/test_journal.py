@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from edgecache.node.directory import journal as limits
 from edgecache.node.directory.journal import DATAGRAM_CHANGES_MAX, DIRTY_MAX, INCOMPLETE, Journal, boot_of
-from edgecache.protocol import datagrams, fingerprints, messages
+from edgecache.protocol import datagrams, key_hashes, messages
 
 from .helpers import Node, snapshot_of
 
@@ -36,7 +36,7 @@ def key(number: int) -> bytes:
 
 
 def listed(*numbers: int) -> bytes:
-    return fingerprints.encode_list([fingerprints.fingerprint(key(number)) for number in numbers])
+    return key_hashes.encode_list([key_hashes.hash_key(key(number)) for number in numbers])
 
 
 def test_known_version_gets_delta() -> None:
@@ -92,7 +92,7 @@ def test_tcp_response_is_smaller_of_delta_and_snapshot() -> None:
     harness.put(*range(1200, 3500))
     keys, blob = harness.journal.build_response(before)
     assert (keys.since, keys.added, keys.removed) == (0, 3500, 0)
-    assert list(fingerprints.unpack(3500, blob)) == sorted(fingerprints.fingerprint(key(n)) for n in range(3500))
+    assert list(key_hashes.unpack(3500, blob)) == sorted(key_hashes.hash_key(key(n)) for n in range(3500))
     assert harness.journal.build_response(0) == (keys, blob) == harness.journal.build_response(2**62)
 
 
@@ -159,7 +159,7 @@ def test_snapshot_from_before_a_listing_is_not_reused():
     node.stored.add(key(100))
     journal.list_keys([key(100)])
     journal.finish_listing()
-    assert snapshot_of(journal) - before == {fingerprints.fingerprint(key(100))}
+    assert snapshot_of(journal) - before == {key_hashes.hash_key(key(100))}
 
 
 def test_truncated_snapshot_is_marked_incomplete():

@@ -1,4 +1,4 @@
-"""A compact set of key fingerprints."""
+"""A compact set of key hashes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SHARD_KEYS_MAX = 16_384
 _SEARCHED_TOGETHER_MIN = 16  # Per shard.
 
 
-class FingerprintSet:
+class KeyHashSet:
     """A set of uniform hashes of 4 or 8 bytes, stored in sorted arrays for binary search.
 
     The upper bits of a hash select its array, or *shard*. The shards are split as the set grows, so that no change
@@ -31,20 +31,20 @@ class FingerprintSet:
     def __len__(self) -> int:
         return self._count
 
-    def __contains__(self, fingerprint: int) -> bool:
-        shard = self._shards[fingerprint >> self._shift]
-        index = bisect_left(shard, fingerprint)
-        return index < len(shard) and shard[index] == fingerprint
+    def __contains__(self, key_hash: int) -> bool:
+        shard = self._shards[key_hash >> self._shift]
+        index = bisect_left(shard, key_hash)
+        return index < len(shard) and shard[index] == key_hash
 
     @property
     def nbytes(self) -> int:
         return self._count * self._shards[0].itemsize
 
-    def contains_any(self, fingerprints: Sequence[int]) -> bool:
-        """Return whether any of `fingerprints` is in the set, at a fraction of the cost of testing each."""
-        if len(fingerprints) < _SEARCHED_TOGETHER_MIN * len(self._shards):
-            return any(map(self.__contains__, fingerprints))
-        wanted = np.sort(np.array(fingerprints, self._shards[0].typecode))
+    def contains_any(self, key_hashes: Sequence[int]) -> bool:
+        """Return whether any of `key_hashes` is in the set, at a fraction of the cost of testing each."""
+        if len(key_hashes) < _SEARCHED_TOGETHER_MIN * len(self._shards):
+            return any(map(self.__contains__, key_hashes))
+        wanted = np.sort(np.array(key_hashes, self._shards[0].typecode))
         return len(self.select_missing(wanted)) < len(wanted)
 
     def has_prefix(self, prefix: int, low_bits: int) -> bool:
@@ -70,46 +70,46 @@ class FingerprintSet:
                 missing.append(wanted)
         return np.concatenate(missing)
 
-    def add(self, fingerprint: int) -> bool:
-        """Add `fingerprint` and return whether it was new."""
-        return self.update((fingerprint,), ()) > 0
+    def add(self, key_hash: int) -> bool:
+        """Add `key_hash` and return whether it was new."""
+        return self.update((key_hash,), ()) > 0
 
-    def discard(self, fingerprint: int) -> bool:
-        """Remove `fingerprint` and return whether it was present."""
-        return self.update((), (fingerprint,)) < 0
+    def discard(self, key_hash: int) -> bool:
+        """Remove `key_hash` and return whether it was present."""
+        return self.update((), (key_hash,)) < 0
 
     def update(self, added: Sequence[int], removed: Sequence[int]) -> int:
         """Apply the additions, then the removals, and return the net change in size."""
         shards, shift, change = self._shards, self._shift, 0
-        for fingerprint in added:
-            shard = shards[fingerprint >> shift]
-            index = bisect_left(shard, fingerprint)
-            if index == len(shard) or shard[index] != fingerprint:
-                shard.insert(index, fingerprint)
+        for key_hash in added:
+            shard = shards[key_hash >> shift]
+            index = bisect_left(shard, key_hash)
+            if index == len(shard) or shard[index] != key_hash:
+                shard.insert(index, key_hash)
                 change += 1
-        for fingerprint in removed:
-            shard = shards[fingerprint >> shift]
-            index = bisect_left(shard, fingerprint)
-            if index < len(shard) and shard[index] == fingerprint:
+        for key_hash in removed:
+            shard = shards[key_hash >> shift]
+            index = bisect_left(shard, key_hash)
+            if index < len(shard) and shard[index] == key_hash:
                 del shard[index]
                 change -= 1
         self._count += change
         self._split_if_needed()
         return change
 
-    def replace(self, fingerprints: array[int]) -> None:
-        """Replace the contents with `fingerprints`, which must be sorted and unique. The set may keep the array."""
-        self._shards = [fingerprints]
-        self._shift: int = 8 * fingerprints.itemsize
-        self._count: int = len(fingerprints)
+    def replace(self, key_hashes: array[int]) -> None:
+        """Replace the contents with `key_hashes`, which must be sorted and unique. The set may keep the array."""
+        self._shards = [key_hashes]
+        self._shift: int = 8 * key_hashes.itemsize
+        self._count: int = len(key_hashes)
         self._split_if_needed()
 
     def scan(self) -> Iterator[NDArray[Any]]:
         """Yield a copy of each shard in order. The set must not change meanwhile."""
         return map(np.array, self._shards)
 
-    def fingerprints(self) -> array[int]:
-        """Return a copy of all fingerprints in sorted order."""
+    def key_hashes(self) -> array[int]:
+        """Return a copy of all key hashes in sorted order."""
         return array(self._shards[0].typecode, b"".join(self._shards))
 
     def check(self) -> None:
