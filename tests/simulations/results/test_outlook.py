@@ -130,6 +130,7 @@ def test_report_says_that_the_gain_from_a_fixed_catalog_ends(report):
         f"By day 30, a cluster is no longer worth it: mean latency is an estimated {mean_ms['cluster']:.1f} ms, "
         f"against {mean_ms['local']:.1f} ms"
     ) in result["conclusion"]
+    assert result["conclusion"].split(". ")[1].startswith("By day 30")
     assert result["is_settled"] is False
     assert result["outlook"]["days"] == 30
     assert result["outlook"]["hit_rate"]["local"] > 0.999
