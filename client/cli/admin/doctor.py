@@ -478,6 +478,8 @@ def check_unjoined_nodes(cluster: ClusterInfo | str, reachable: Iterable[Service
     members = {member.id for member in cluster.members if member.state in ("alive", "suspect")}
     key_hint = "which this node was started with" if cluster.node.secured else "or neither, since this node has none"
     hint = f"both need the same --cluster-key FILE, {key_hint}"
+    if not cluster.node.mdns:
+        hint = f"with --no-mdns, this node needs a --seed that it can reach; {hint}"
     return [
         Check(
             f"{announcement.name} is a member",

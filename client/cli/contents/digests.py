@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 BATCH_DIGESTS = 32
 
 _LABEL_CHARS_MAX = 80
-_PATH_IN_LIST = "- reads digests, not paths, and so does a quoted list; pass the files as arguments, as xargs does"
+_PATH_IN_LIST = "- reads digests, not paths, and so does a quoted list; pass a directory, or use xargs -0"
 
 
 async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:

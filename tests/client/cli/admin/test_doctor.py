@@ -158,6 +158,11 @@ def test_unjoined_node_suggests_key_mismatch() -> None:
         assert check_unjoined_nodes(with_other(state), [OTHER])[0].ok is False
 
 
+def test_unjoined_node_suggests_a_seed_first_if_mdns_is_off():
+    (check,) = check_unjoined_nodes(cluster_info("192.168.1.20:7441", mdns=False), [OTHER])
+    assert check.hint.startswith("with --no-mdns, this node needs a --seed")
+
+
 def with_other(state: str) -> ClusterInfo:
     return ClusterInfo(
         ALONE.node, [*ALONE.members, MemberInfo(OTHER.id, "garage", peer="192.168.1.30:7441", state=state)]
