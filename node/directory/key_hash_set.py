@@ -70,6 +70,17 @@ class KeyHashSet:
                 missing.append(wanted)
         return np.concatenate(missing)
 
+    def select_range(self, start: int, stop: int, low_bits: int = 0) -> NDArray[np.uint32]:
+        """Return the distinct prefixes from `start` up to `stop` for which `has_prefix` is true, in order."""
+        shift = self._shift - low_bits
+        parts = []
+        for shard in self._shards[start >> shift : ((stop - 1) >> shift) + 1]:
+            parts.append(
+                np.asarray(shard[bisect_left(shard, start << low_bits) : bisect_left(shard, stop << low_bits)])
+            )
+        prefixes = (np.concatenate(parts) >> low_bits).astype(np.int64)
+        return prefixes[np.diff(prefixes, prepend=-1) > 0].astype(np.uint32)
+
     def add(self, key_hash: int) -> bool:
         """Add `key_hash` and return whether it was new."""
         return self.update((key_hash,), ()) > 0

@@ -441,6 +441,7 @@ def test_departed_peer_is_recopied_once_each_remaining_key_has_two_copies(has_li
 
 def test_too_many_single_copies_are_not_remembered(monkeypatch):
     monkeypatch.setattr("edgecache.node.directory.directory.SINGLES_MAX", 2)
+    monkeypatch.setattr("edgecache.node.directory.directory.RANGE_KEYS", 2)
     a, b, _ = map(Node, NAMES)
     a.put(1, 2, 3)
     for copied, added, expected in ((), (), False), ((1, 2, 3), (4,), False), ((4,), (5,), True):

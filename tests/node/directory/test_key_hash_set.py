@@ -83,3 +83,15 @@ def test_only_many_keys_are_searched_with_numpy(monkeypatch, count, is_vectorize
     searches = watch(monkeypatch, KeyHashSet, "select_missing")
     assert not KeyHashSet().contains_any(range(count))
     assert searches.called == is_vectorized
+
+
+@pytest.mark.parametrize(("typecode", "low_bits"), [("I", 0), ("Q", 32)])
+def test_ranges_have_each_prefix_once_across_shards(monkeypatch, typecode, low_bits):
+    monkeypatch.setattr("edgecache.node.directory.key_hash_set.SHARD_KEYS_MAX", 8)
+    rng = random.Random(0)
+    prefixes = sorted({0, 2**32 - 1, *(rng.getrandbits(32) for _ in range(100))})
+    hashes = KeyHashSet(typecode)
+    hashes.update([prefix << low_bits | rng.getrandbits(low_bits) for prefix in prefixes * 2], ())
+    for start, stop in (0, 2**32), (prefixes[3], prefixes[60]), (prefixes[7] + 1, prefixes[8]):
+        expected = [prefix for prefix in prefixes if start <= prefix < stop]
+        assert hashes.select_range(start, stop, low_bits).tolist() == expected
