@@ -24,6 +24,7 @@ from .errors import NoNodeAnswers
 from .execution import Executor, InlineExecutor, TimeSlice
 from .puts import PutBatch, PutRequest
 from .requests import GetRequest
+from .transports.http_resolver import declare_fallback
 from .transports.progress import NEVER, Expiry
 from .transports.watchdog import NodeHung
 
@@ -50,12 +51,14 @@ class RequestPipeline:
     """Runs requests over shared memory, the socket and HTTP, for both the sync and the async client.
 
     With `fail_open`, a request that reaches no node returns the result it has so far, such as a miss, instead of
-    raising `NoNodeAnswers`.
+    raising `NoNodeAnswers`. `has_fallback` means that the callers handle that error by computing the result. In both
+    cases, a request waits no longer for a name server than for a silent node.
     """
 
-    def __init__(self, http: HttpTransport, *, fail_open: bool = False) -> None:
+    def __init__(self, http: HttpTransport, *, fail_open: bool = False, has_fallback: bool = False) -> None:
         self._http = http
         self._fail_open = fail_open
+        self._has_fallback = has_fallback or fail_open
         self._time_slice = TimeSlice()
 
     @property
@@ -104,13 +107,17 @@ class RequestPipeline:
             except NodeHung:
                 await self._send_elsewhere(request, transport)
                 return
-        await request.send_http(self._http)
+        await self._send_http(request)
+
+    async def _send_http(self, request: Request[Any]) -> None:
+        with declare_fallback(self._has_fallback):
+            await request.send_http(self._http)
 
     async def _send_elsewhere(self, request: Request[Any], hung: SocketTransport) -> None:
         """Repeat `request` on another node. A put never returns to the `hung` one, where its original could win."""
         self._http.record_hang(hung.url)
         with self._http.nodes.excluding(hung.url) if isinstance(request, PutRequest | PutBatch) else nullcontext():
-            await request.send_http(self._http)
+            await self._send_http(request)
 
     async def _until(self, expiry: Expiry, send: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Await `send()`. Once `expiry` has passed, cancel it and raise `NoNodeAnswers`."""
@@ -157,7 +164,7 @@ class RequestPipeline:
                 except NodeHung:
                     run_on_loop(self._until(expiry, partial(self._send_elsewhere, request, transport)))
                     return request.result
-            run_on_loop(self._until(expiry, partial(request.send_http, self._http)))
+            run_on_loop(self._until(expiry, partial(self._send_http, request)))
         except NoNodeAnswers:
             if strict or not self._fail_open:
                 raise

@@ -16,15 +16,17 @@ class NameService:
         self.addresses = addresses
         self.delay_s = 0.0
         self.lookups = []
+        self.has_ipv4_interface = True
         self.is_running = threading.Event()
         self.is_running.set()
         monkeypatch.setattr(names, "resolver", names.Resolver())
         isolate(monkeypatch, names, "socket").getaddrinfo = self.look_up
 
-    def look_up(self, host, port, **_):
+    def look_up(self, host, port, flags=0, **_):
         self.lookups.append((host, threading.current_thread().daemon))
         time.sleep(self.delay_s)
         self.is_running.wait(30)
-        if host not in self.addresses:
+        is_hidden = flags & socket.AI_ADDRCONFIG and not self.has_ipv4_interface
+        if host not in self.addresses or is_hidden:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(0, 0, 0, "", (address, 0)) for address in self.addresses[host]]

@@ -4,12 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 from aiohttp.abc import AbstractResolver, ResolveResult
+from yarl import URL
 
 from ...common.network import names
 from .receipts import current_transfer
+
+_has_fallback: ContextVar[bool] = ContextVar("has_fallback", default=False)
+
+
+@contextmanager
+def declare_fallback(has_fallback: bool = True) -> Iterator[None]:
+    """State whether the caller of the enclosed requests can do without a node, for example by running its model."""
+    outer = _has_fallback.get()
+    _has_fallback.set(has_fallback)
+    try:
+        yield
+    finally:
+        _has_fallback.set(outer)
+
+
+def get_lookup_failure(url: str) -> names.NameNotResolved | None:
+    """Return the error of the last lookup of the name in `url`, if it failed."""
+    return names.resolver.get_failure(URL(url).raw_host or "")
+
+
+def is_lookup_worth_awaiting(url: str) -> bool:
+    """Return whether the current request should wait longer for the address in `url` than for a silent node."""
+    return not _has_fallback.get() and get_lookup_failure(url) is None
 
 
 class HttpResolver(AbstractResolver):

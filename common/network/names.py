@@ -25,7 +25,7 @@ RESOLVE_TIMEOUT_S = 15.0  # glibc asks up to three name servers, and waits 5 s f
 # server delays that call once, and a fast one is asked for every dial.
 REUSE_FACTOR = 2.0
 REUSE_MAX_S = 10.0
-NAMES_MAX = 256  # For the lookups in flight, and for the results that are kept.
+NAMES_MAX = 256  # For the lookups in flight, and for the results and failures that are kept.
 ADDRESSES_MAX = 64
 
 
@@ -48,6 +48,7 @@ class Resolver:
         self._lock = threading.Lock()
         self._lookups: dict[str, Future[Sequence[str]]] = {}
         self._results: BoundedDict[str, _Result] = BoundedDict(NAMES_MAX)
+        self._failures: BoundedDict[str, str] = BoundedDict(NAMES_MAX)
 
     async def resolve(self, host: str) -> Sequence[str]:
         """Return the IP addresses of `host`, which may be one itself. The lookup continues if this is canceled.
@@ -61,7 +62,17 @@ class Resolver:
             async with aio.timeout(RESOLVE_TIMEOUT_S):
                 return await asyncio.wrap_future(self.start_lookup(host))
         except TimeoutError:
-            raise NameNotResolved(host, f"no name server responded within {RESOLVE_TIMEOUT_S:g} s") from None
+            reason = f"no name server responded within {RESOLVE_TIMEOUT_S:g} s"
+            with self._lock:
+                if host in self._lookups:  # Otherwise, the lookup has just recorded its own outcome.
+                    self._failures.renew(host, reason)
+            raise NameNotResolved(host, reason) from None
+
+    def get_failure(self, host: str) -> NameNotResolved | None:
+        """Return the error of the last lookup of `host`, if it failed. No deadline should then wait for the next."""
+        with self._lock:
+            reason = self._failures.get(host)
+        return None if reason is None else NameNotResolved(host, reason)
 
     def get_last_addresses(self, host: str) -> Sequence[str]:
         """Return what `host` last resolved to, however long ago, or nothing if it never has."""
@@ -107,22 +118,24 @@ class Resolver:
         try:
             addresses = _ask_system(host)
         except Exception as error:  # A malformed name raises UnicodeError, for example.
+            reason = getattr(error, "strerror", None) or str(error)
             with self._lock:
                 del self._lookups[host]
-            lookup.set_exception(NameNotResolved(host, getattr(error, "strerror", None) or str(error)))
+                self._failures.renew(host, reason)
+            lookup.set_exception(NameNotResolved(host, reason))
             return
         now = time.monotonic()
         reuse_s = min(REUSE_FACTOR * (now - started_at), REUSE_MAX_S)
         with self._lock:
             del self._lookups[host]
+            self._failures.pop(host, None)
             self._results.renew(host, _Result(addresses, now + reuse_s))
         lookup.set_result(addresses)
 
 
 def _ask_system(host: str) -> Sequence[str]:
-    # A device without IPv6 need not wait for such records. On Windows, that flag hides localhost while it is offline.
-    flags = 0 if host.rstrip(".").lower() == "localhost" else socket.AI_ADDRCONFIG
-    records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=flags)
+    # AI_ADDRCONFIG would hide even the loopback addresses in /etc/hosts while no other interface has their family.
+    records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     addresses = dict.fromkeys(sockaddr_host(sockaddr) for *_, sockaddr in records)
     if not addresses:
         raise OSError("it has no address")

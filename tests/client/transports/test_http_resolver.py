@@ -3,17 +3,20 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import numpy as np
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from edgecache import NoNodeAnswers
+from edgecache import Client, NoNodeAnswers, SyncClient, cached
 from edgecache.client.defaults import DefaultTimeout
-from edgecache.client.transports import http
+from edgecache.client.transports import http, recovery
 from edgecache.client.transports.http import HttpTransport
+from edgecache.client.transports.http_resolver import declare_fallback
 from edgecache.common.network import names
 from edgecache.common.network.local import ClientDialer
 
 from tests.name_service import NameService
+from tests.system.nodes import until
 from tests.time_limits import TIME_FACTOR
 
 STEP_S = 0.1 * TIME_FACTOR  # A node counts as hung after two of these.
@@ -29,10 +32,12 @@ def service(monkeypatch):
 
 
 @asynccontextmanager
-async def connect(timeout_s=10, on_request=None):
+async def connect(timeout_s=10, on_request=None, paths=None):
     """Yield a transport to a server called kiosk, and that server's port. It responds with the Host that it got."""
 
     async def respond(request):
+        if paths is not None:
+            paths.append(request.path)
         if request.path == "/host" and on_request is not None:
             await on_request()
         return web.json_response({"status": "alive", "host": request.url.host})
@@ -99,4 +104,62 @@ async def test_each_connection_resolves_the_name_again_and_tries_every_address(s
         with pytest.raises(NoNodeAnswers):
             await ask(transport)
         service.addresses["kiosk"] = ["::1", "127.0.0.1"]
+        assert await ask(transport) == "kiosk"
+
+
+def compute(_):
+    return np.ones((2, 2), np.float32)
+
+
+@pytest.fixture
+def hung_url(service, monkeypatch):
+    """A URL whose lookup hangs. A caller that waits for its end makes the resolver record a failure."""
+    monkeypatch.setattr(names, "RESOLVE_TIMEOUT_S", 30 * STEP_S)
+    monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 60)
+    service.is_running.clear()
+    yield "http://kiosk:1"
+    assert service.lookups == [("kiosk", True)]
+    assert names.resolver.get_failure("kiosk") is None
+
+
+async def test_client_with_a_model_does_not_wait_for_the_lookup(hung_url):
+    async with Client(hung_url, encode=compute, encoder="own", version="1") as client:
+        for _ in range(2):  # The node is the last resort of the second call.
+            assert await client.get("ab" * 32) is None
+
+
+async def test_call_with_a_model_does_not_wait_for_the_lookup(hung_url):
+    async with Client(hung_url) as client:
+        assert (await client.encode(b"image", encode=compute, encoder="own", version="1")).shape == (2, 2)
+
+
+def test_cached_function_does_not_wait_for_the_lookup(hung_url):
+    with SyncClient(hung_url) as client:
+        assert cached(compute, name="own", version="1", client=client)(1).shape == (2, 2)
+
+
+async def test_client_that_has_stopped_waiting_connects_once_the_name_resolves(service, monkeypatch):
+    monkeypatch.setattr(recovery, "PROBE_INTERVAL_S", 0.01)
+    service.is_running.clear()
+    paths = []
+    async with connect(paths=paths) as (transport, _):
+        with declare_fallback():
+            with pytest.raises(NoNodeAnswers, match="its name did not resolve within"):
+                await ask(transport)
+            service.is_running.set()
+            await asyncio.to_thread(until, lambda: "/v1/cluster" in paths, "a probe of the node")
+            assert await ask(transport) == "kiosk"
+
+
+async def test_no_caller_waits_for_a_name_whose_last_lookup_failed(service):
+    addresses = service.addresses.pop("kiosk")
+    async with connect(DefaultTimeout(30)) as (transport, _):
+        with pytest.raises(NoNodeAnswers, match="not known"):
+            await ask(transport)
+        service.is_running.clear()
+        for message in "its name did not resolve within", "not known":
+            with pytest.raises(NoNodeAnswers, match=message):
+                await ask(transport)
+        service.addresses["kiosk"] = addresses
+        service.is_running.set()
         assert await ask(transport) == "kiosk"

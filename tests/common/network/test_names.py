@@ -56,11 +56,19 @@ async def test_only_a_slow_result_is_reused_and_only_briefly(service, monkeypatc
     assert await names.resolver.resolve("kiosk") == (first if is_reused else ("10.0.0.3",))
 
 
-async def test_failure_names_the_host_and_is_not_remembered(service):
+async def test_failure_names_the_host_and_lasts_until_the_next_lookup_succeeds(service):
     with pytest.raises(NameNotResolved, match=r"the name till did not resolve \(Name or service not known\)"):
         await names.resolver.resolve("till")
+    assert "Name or service not known" in str(names.resolver.get_failure("till"))
     service.addresses["till"] = ["10.0.0.4"]
     assert await names.resolver.resolve("till") == ("10.0.0.4",)
+    assert names.resolver.get_failure("till") is None
+
+
+async def test_ipv4_address_is_found_while_only_loopback_has_one(service):
+    service.has_ipv4_interface = False
+    service.addresses["till"] = ["127.0.1.1"]
+    assert await names.resolver.resolve("till") == ("127.0.1.1",)
 
 
 async def test_silent_name_server_is_an_error_of_its_own_and_gets_no_second_lookup(service, monkeypatch):
@@ -70,6 +78,7 @@ async def test_silent_name_server_is_an_error_of_its_own_and_gets_no_second_look
         with pytest.raises(NameNotResolved, match=r"no name server responded within 0\.01 s"):
             await names.resolver.resolve("kiosk")
     assert len(service.lookups) <= 1
+    assert "no name server responded" in str(names.resolver.get_failure("kiosk"))
 
 
 async def test_lookups_and_results_are_bounded(service, monkeypatch):
@@ -85,6 +94,10 @@ async def test_lookups_and_results_are_bounded(service, monkeypatch):
     await asyncio.gather(*map(asyncio.wrap_future, lookups))
     assert await resolver.resolve("kiosk") == ("10.0.0.1",)
     assert sum(bool(resolver.get_last_addresses(host)) for host in "ab") == 1
+    for host in "xyz":
+        with pytest.raises(NameNotResolved):
+            await resolver.resolve(host)
+    assert [host for host in "xyz" if resolver.get_failure(host)] == ["y", "z"]
 
 
 async def test_last_addresses_serve_when_no_thread_can_start(service, monkeypatch):

@@ -4,11 +4,14 @@ import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
-from edgecache.common.network import peer_connection
+from edgecache.common.network import names, peer_connection
 from edgecache.common.network.base import KeyMismatch
 from edgecache.common.network.peer_connection import dial
+from edgecache.common.transfer_progress import limit_silence
 from edgecache.simulations.machines.network import InMemoryNetwork
 from edgecache.simulations.machines.virtual_time import in_virtual_time
+
+from tests.name_service import NameService
 
 from .helpers import StubServer, make_hello
 
@@ -28,6 +31,25 @@ async def test_timeout_starts_once_the_name_has_resolved():
     with pytest.raises(TimeoutError):
         await dial_slow_name(network, "off")
     assert now() - started == pytest.approx(7)
+
+
+def test_lookup_counts_as_silence_only_while_the_names_last_one_has_failed(monkeypatch):
+    @in_virtual_time
+    async def connect(silence_s):
+        network = InMemoryNetwork()
+        await StubServer().start(network.host("b"), ("b", 1))
+        connection = await limit_silence(dial_slow_name(network, "b"), silence_s)
+        assert connection.address == ("b", 1)
+
+    service = NameService(monkeypatch)
+    assert names.resolver.start_lookup("kiosk").exception(10)
+    with pytest.raises(TimeoutError):
+        connect(silence_s=1)
+    with pytest.raises(names.NameNotResolved, match="kiosk"):
+        connect(silence_s=3)
+    service.addresses["kiosk"] = ["10.0.0.1"]
+    names.resolver.start_lookup("kiosk").result(10)
+    connect(silence_s=1)
 
 
 @in_virtual_time
