@@ -52,14 +52,14 @@ async def count_requests(create_backend, read_meter):
     async with Cluster(2, standalone=True, cloud=create_cloud, encoder=lambda index: encoder) as cluster:
         here, there = (node.lookup for node in cluster.nodes)
         await asyncio.sleep(10)
-        await step("first image", here.get(key(b"1"), b"1"))
-        await step("new image", here.get(key(b"2"), b"2"))
-        await step("local hit", here.get(key(b"2"), b"2"))
-        await step("miss", here.get(key(b"3")))
+        await step("first image", here.find_and_count(key(b"1"), b"1"))
+        await step("new image", here.find_and_count(key(b"2"), b"2"))
+        await step("local hit", here.find_and_count(key(b"2"), b"2"))
+        await step("miss", here.find_and_count(key(b"3")))
         await step("first has", there.locate(key(b"1")))
-        await step("cloud hit", there.get(key(b"2"), b"2"))
+        await step("cloud hit", there.find_and_count(key(b"2"), b"2"))
         await step("idle", asyncio.sleep(400))
-        await step("new image after a pause", here.get(key(b"4"), b"4"))
+        await step("new image after a pause", here.find_and_count(key(b"4"), b"4"))
     return counts
 
 
