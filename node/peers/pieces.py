@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from .hedging import TIMER_RESOLUTION_S
+
 if TYPE_CHECKING:
     from ..discovery.node_id import NodeId
     from .peer_selector import PeerSelector
@@ -53,6 +55,7 @@ class Pieces:
         self._open: dict[NodeId, _Piece] = {}
         self._latest_entry_s: dict[NodeId, float] = {}  # The time per entry in each holder's last piece.
         self._slowed: set[NodeId] = set()
+        self._changed_at = now()  # When a piece last began or ended.
         groups: dict[tuple[tuple[NodeId, ...], ...], _Group] = {}
         for key in keys:
             listing = selector.peers.reported_holders(key)
@@ -64,6 +67,7 @@ class Pieces:
             else:
                 self.unsplit.append(key)
         self._groups = list(groups.values())
+        self._holders = list(dict.fromkeys(node for group in self._groups for node in (*group.replicas, *group.others)))
 
     @property
     def has_waiting_keys(self) -> bool:
@@ -74,10 +78,22 @@ class Pieces:
         """Whether a piece is in flight and has not stalled."""
         return len(self._open) > len(self.stalled)
 
+    def late_in_s(self) -> float:
+        """Return how long it is until all advancing pieces are late, or 0 if they are.
+
+        All fetches share the reader's link, so a healthy holder may seem silent until the others have finished. It
+        therefore gets its usual time for everything that is awaited, counted from when a piece last began or ended.
+        """
+        selector = self._selector
+        awaited_bytes = sum(selector.backlog_s(node) * selector.peers.flow(node).bytes_per_s for node in self._holders)
+        entries = math.ceil(awaited_bytes / selector.costs.entry_bytes(self._first_key))
+        usual_s = min(selector.costs.hedge_after_s(node, entries) for node in self._open if node not in self.stalled)
+        wait_s = self._changed_at + usual_s - self._now()
+        return wait_s if wait_s >= TIMER_RESOLUTION_S else 0.0
+
     def list_alternatives(self) -> list[NodeId]:
         """Return the holders that could take over an open piece: the idle ones, or else all."""
-        nodes = dict.fromkeys(node for group in self._groups for node in (*group.replicas, *group.others))
-        return [node for node in nodes if node not in self._open] or list(nodes)
+        return [node for node in self._holders if node not in self._open] or self._holders
 
     def take(self, missing: Collection[bytes]) -> dict[NodeId, list[bytes]]:
         """Rank the holders again, and return the next piece of each idle one that ranks first for `missing` keys."""
@@ -96,11 +112,13 @@ class Pieces:
                     chosen.setdefault(node, []).append((group, key))
         for node, keys in chosen.items():
             self._open[node] = _Piece(keys, self._now(), self._estimate_s(node, len(keys)))
+            self._changed_at = self._now()
         return {node: [key for _, key in keys] for node, keys in chosen.items()}
 
     def record_end(self, node: NodeId, missing: Collection[bytes]) -> None:
         """Record that the request for the piece of `node` has ended, after which the batch lacks the `missing` keys."""
         piece = self._open.pop(node)
+        self._changed_at = self._now()
         self.stalled.discard(node)
         self.has_incomplete |= any(key in missing for _, key in piece.keys)
         elapsed_s = self._now() - piece.requested_at

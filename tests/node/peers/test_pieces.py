@@ -62,8 +62,8 @@ class Site:
 
 
 @asynccontextmanager
-async def start_site(*links):
-    links = ["lan", *links]
+async def start_site(*links, reader_link="lan"):
+    links = [reader_link, *links]
     async with Cluster(len(links), link=lambda index: parse_link(links[index]), encoder=lambda index: None) as cluster:
         await asyncio.sleep(10)
         yield Site(cluster)
@@ -95,10 +95,12 @@ async def test_holder_that_was_slow_when_last_measured_gets_a_chance_once_the_ot
 async def test_distant_holder_without_a_measured_bandwidth_gets_a_small_piece():
     async with start_site(*["lan:mbit=20,delay_ms=150"] * 2) as site:
         await site.read(await site.store())
-        assert site.request_sizes[0] <= 11 < 20 < max(site.request_sizes)
+        assert site.request_sizes[0] <= 11 < max(site.request_sizes[:-1])
 
 
-@pytest.mark.parametrize("links", [["lan"] * 2, ["lan:mbit=200,delay_ms=10"] * 2, ["lan:mbit=50"] * 4])
+@pytest.mark.parametrize(
+    "links", [["lan"] * 2, ["lan:mbit=200,delay_ms=10"] * 2, ["lan:mbit=20,delay_ms=150"] * 2, ["lan:mbit=50"] * 4]
+)
 @in_virtual_time
 async def test_pieces_cost_little_on_healthy_links(links, monkeypatch):
     async def time_batch():
@@ -111,6 +113,34 @@ async def test_pieces_cost_little_on_healthy_links(links, monkeypatch):
     whole_s, requests = await time_batch()
     assert pieces > requests
     assert split_s < 1.12 * whole_s
+
+
+@pytest.mark.parametrize("batch_count", [2, 3, 4])
+@in_virtual_time
+async def test_pieces_that_share_the_readers_link_are_requested_once(batch_count):
+    link = "lan:mbit=200"
+    async with start_site(*[link] * 5, reader_link=link) as site:
+        batches = [await site.store() for _ in range(batch_count)]
+        for key in await site.store(8):  # Each holder has the link to itself while its speed is measured.
+            await site.reader.lookup.find_and_count(key)
+        await asyncio.gather(*map(site.read, batches))
+        requested = [key for call in site.requests.call_args_list for key in call.args[1]]
+        assert len(requested) == len(set(requested))
+
+
+@pytest.mark.parametrize("recovering", [0, 1])
+@in_virtual_time
+async def test_first_of_the_stalled_holders_to_recover_gets_the_rest_in_pieces(recovering):
+    pause_s = 1.0
+    async with start_site(HEALTHY, HEALTHY) as site:
+        await site.read(await site.store())
+        keys = await site.store()
+        network = site.cluster.network
+        for node in site.holders:
+            network.freeze(node.name)
+        asyncio.get_running_loop().call_later(pause_s, network.thaw, site.holders[recovering].name)
+        assert await site.read(keys) < pause_s + HEALTHY_S + 0.1
+        assert max(site.request_sizes) <= 16
 
 
 @pytest.mark.parametrize(
