@@ -21,6 +21,10 @@ PIECE_BYTES_MIN = 1024 * 1024
 PIECE_ROUND_TRIPS = 10  # Each piece costs a round trip, which thus adds at most a tenth to a batch.
 LAST_PIECE_FACTOR = 1.5  # A smaller remainder is not worth another round trip.
 SLOWDOWN_FACTOR = 2.0  # Smaller differences in speed may be noise.
+# After a piece that was this much slower than expected, another holder gets what it should send in this share of the
+# piece's time. With a factor of 2, the noise of healthy Wi-Fi caused trials, which added 8% to the median batch.
+TRIAL_SLOWDOWN = 3.0
+TRIAL_SHARE = 0.25
 
 
 @dataclass(slots=True)
@@ -54,7 +58,7 @@ class Pieces:
         self._first_key = next(iter(keys))
         self._open: dict[NodeId, _Piece] = {}
         self._latest_entry_s: dict[NodeId, float] = {}  # The time per entry in each holder's last piece.
-        self._slowed: set[NodeId] = set()
+        self._slowed: dict[NodeId, float] = {}  # The time of each holder's last unexpectedly slow piece.
         self._changed_at = now()  # When a piece last began or ended.
         groups: dict[tuple[tuple[NodeId, ...], ...], _Group] = {}
         for key in keys:
@@ -106,6 +110,9 @@ class Pieces:
             count = self._count_entries(node)
             if len(missing) <= LAST_PIECE_FACTOR * count:
                 count = len(missing)
+            if self._slowed and node not in self._latest_entry_s:
+                trial_s = TRIAL_SHARE * max(self._slowed.values())
+                count = max(1, int(count * min(1.0, trial_s / self._estimate_s(node, count))))
             while group.keys and len(chosen.get(node, ())) < count:
                 key = group.keys.popleft()
                 if key in missing:
@@ -123,8 +130,8 @@ class Pieces:
         self.has_incomplete |= any(key in missing for _, key in piece.keys)
         elapsed_s = self._now() - piece.requested_at
         self._latest_entry_s[node] = elapsed_s / len(piece.keys)
-        if elapsed_s > SLOWDOWN_FACTOR * piece.expected_s:
-            self._slowed.add(node)
+        if elapsed_s > TRIAL_SLOWDOWN * piece.expected_s:
+            self._slowed[node] = elapsed_s
 
     def record_stall(self) -> None:
         """Offer the open pieces to other holders. A holder whose piece still arrives takes part again."""
@@ -148,13 +155,15 @@ class Pieces:
         if first not in self._latest_entry_s:
             return first
         # The usual rank follows a moving average, which needs several pieces to show a slowdown, and which never shows
-        # that an unused holder has recovered. After a slowdown, such a holder therefore gets the benefit of the doubt.
-        margin = 1 / SLOWDOWN_FACTOR if first in self._slowed else SLOWDOWN_FACTOR
+        # that an unused holder has recovered. After a slowdown, such a holder therefore gets a trial.
+        untried = [node for node in ranked if node not in self._latest_entry_s]
+        if untried and first in self._slowed:
+            return untried[0]
+        margin = 1.0 if first in self._slowed else SLOWDOWN_FACTOR
 
         def predict_entry_s(node: NodeId) -> float:
-            if node not in self._latest_entry_s:
-                return margin * self._estimate_s(node, count) / count
-            return self._latest_entry_s[node] * (1.0 if node == first else max(margin, 1.0))
+            entry_s = self._estimate_s(node, count) / count if node in untried else self._latest_entry_s[node]
+            return entry_s if node == first else margin * entry_s
 
         return min(ranked, key=predict_entry_s)
 

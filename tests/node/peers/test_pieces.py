@@ -80,15 +80,29 @@ async def test_holders_that_slow_down_in_turn_delay_a_batch_by_one_piece():
             site.limit(weak, 64)
 
 
+@pytest.mark.parametrize("measured_s", [1.0, 16.0])
 @in_virtual_time
-async def test_holder_that_was_slow_when_last_measured_gets_a_chance_once_the_other_slows_down():
+async def test_holder_that_was_slow_when_last_measured_gets_a_chance_once_the_other_slows_down(measured_s):
     async with start_site(HEALTHY, HEALTHY) as site:
         recovered, slowed = site.holders
         keys = await site.store()
-        for node, seconds in (recovered, 1.0), (slowed, 0.125):
+        for node, seconds in (recovered, measured_s), (slowed, 0.125):
             site.reader.peer_selector.costs.record_response(0, node.id, seconds, 1_000_000, 10)
         site.limit(slowed, 10)
         assert await site.read(keys) < HEALTHY_S + 1
+
+
+@in_virtual_time
+async def test_chance_for_a_holder_that_is_still_slow_costs_one_entry():
+    async with start_site(HEALTHY, HEALTHY) as site:
+        weak, slowed = site.holders
+        keys = await site.store()
+        for node, seconds in (weak, 8.0), (slowed, 0.125):
+            site.reader.peer_selector.costs.record_response(0, node.id, seconds, 1_000_000, 10)
+        site.limit(weak, 1)
+        site.limit(slowed, 10)
+        assert await site.read(keys) < HEALTHY_S * 6.4 + 1
+        assert 100_000 < weak.stats.bytes_out < 200_000
 
 
 @in_virtual_time
