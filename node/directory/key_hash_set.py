@@ -75,11 +75,10 @@ class KeyHashSet:
         shift = self._shift - low_bits
         parts = []
         for shard in self._shards[start >> shift : ((stop - 1) >> shift) + 1]:
-            parts.append(
-                np.asarray(shard[bisect_left(shard, start << low_bits) : bisect_left(shard, stop << low_bits)])
-            )
+            first = bisect_left(shard, start << low_bits)
+            parts.append(np.asarray(shard[first : bisect_left(shard, stop << low_bits)]))
         prefixes = (np.concatenate(parts) >> low_bits).astype(np.int64)
-        return prefixes[np.diff(prefixes, prepend=-1) > 0].astype(np.uint32)
+        return np.asarray(prefixes[np.diff(prefixes, prepend=-1) > 0], np.uint32)
 
     def add(self, key_hash: int) -> bool:
         """Add `key_hash` and return whether it was new."""
