@@ -36,7 +36,8 @@ class NodeChecks:
 
     def check_synced(self, node: Node, directory: MemoryDirectory, payload: Payload) -> None:
         """Check that a put which `node` has just acknowledged as durable is among its synced bytes."""
-        if node.store.entry_version_of(payload.key.packed) != payload.entry_version:
+        is_awaiting_sweep = node.store.sweeps.is_hidden(payload.key.packed) and not node.order.allows(payload)
+        if is_awaiting_sweep or node.store.entry_version_of(payload.key.packed) != payload.entry_version:
             self.events["skipped check (sync of a superseded put)"] += 1
             return
         self.events["check of a sync"] += 1
