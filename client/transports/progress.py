@@ -121,7 +121,7 @@ class Transfer:
         return max(self._advanced_at, self._traffic.heard_at(self.url))
 
     def record_lookup(self, started_at: float, now: float) -> None:
-        """Note that the lookup of the node's name has ended. Only now can the node be silent."""
+        """Record the end of a name lookup, whose duration does not count toward the request's timeout."""
         self.is_resolving = False
         self._advanced_at = now
         self.deadline.postpone(now - started_at)
