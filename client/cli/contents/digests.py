@@ -49,7 +49,7 @@ _T = TypeVar("_T")
 BATCH_DIGESTS = 32
 
 _LABEL_CHARS_MAX = 80
-_PATH_IN_LIST = "- reads digests, not paths, and so does a quoted list; pass a directory, or use xargs -0"
+_PATH_IN_LIST = "a list holds digests, not paths; pass a directory, or each file as its own argument, as xargs does"
 
 
 async def get(cache: CommandClient, arguments: argparse.Namespace) -> int:

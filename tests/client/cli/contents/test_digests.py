@@ -158,4 +158,4 @@ async def test_path_with_several_lines_is_no_list(run: Run, folder: Path) -> Non
 async def test_piped_paths_are_told_what_a_list_holds(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_digests, "read_standard_input", AsyncMock(return_value="./1.jpg\n./2.jpg\n"))
     status, output, errors = await run("has", "-")
-    assert (status, output, errors.count("- reads digests, not paths"), "xargs" in errors) == (2, "", 2, True)
+    assert (status, output, errors.count("a list holds digests, not paths"), "xargs" in errors) == (2, "", 2, True)
