@@ -4,6 +4,7 @@ import socket
 import threading
 import time
 
+from edgecache.common.discovery.interfaces import LocalAddresses
 from edgecache.common.network import names
 
 from .spies import isolate
@@ -16,17 +17,19 @@ class NameService:
         self.addresses = addresses
         self.delay_s = 0.0
         self.lookups = []
-        self.has_ipv4_interface = True
+        self.own_addresses = {"127.0.0.1", "::1", "10.0.0.9", "fe80::9"}
         self.is_running = threading.Event()
         self.is_running.set()
         monkeypatch.setattr(names, "resolver", names.Resolver())
+        monkeypatch.setattr(names, "get_local_addresses", lambda _: LocalAddresses(all=frozenset(self.own_addresses)))
         isolate(monkeypatch, names, "socket").getaddrinfo = self.look_up
 
-    def look_up(self, host, port, flags=0, **_):
+    def look_up(self, host, port, family=0, flags=0, **_):
         self.lookups.append((host, threading.current_thread().daemon))
         time.sleep(self.delay_s)
         self.is_running.wait(30)
-        is_hidden = flags & socket.AI_ADDRCONFIG and not self.has_ipv4_interface
+        is_hidden = flags & socket.AI_ADDRCONFIG and "10.0.0.9" not in self.own_addresses
         if host not in self.addresses or is_hidden:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [(0, 0, 0, "", (address, 0)) for address in self.addresses[host]]
+        found = [address for address in self.addresses[host] if family != socket.AF_INET or ":" not in address]
+        return [(0, 0, 0, "", (address, 0)) for address in found]

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from ...compat import aio
 from ..bounded_dict import BoundedDict
+from ..discovery.interfaces import get_local_addresses, is_loopback
 from .sockets import sockaddr_host
 
 RESOLVE_TIMEOUT_S = 15.0  # glibc asks up to three name servers, and waits 5 s for each.
@@ -134,12 +135,25 @@ class Resolver:
 
 
 def _ask_system(host: str) -> Sequence[str]:
-    # AI_ADDRCONFIG would hide even the loopback addresses in /etc/hosts while no other interface has their family.
-    records = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    records = socket.getaddrinfo(host, None, family=_choose_family(), type=socket.SOCK_STREAM)
     addresses = dict.fromkeys(sockaddr_host(sockaddr) for *_, sockaddr in records)
     if not addresses:
         raise OSError("it has no address")
     return tuple(addresses)[:ADDRESSES_MAX]
+
+
+def _choose_family() -> socket.AddressFamily:
+    """Spare a device that has only IPv4 the AAAA query, which some name servers never answer.
+
+    AI_ADDRCONFIG does that too, but also hides 127.0.0.1 from a device that has only a link-local IPv6 address so far.
+    """
+    try:
+        hosts = [host for host in get_local_addresses("").all if not is_loopback(host)]
+    except OSError:  # A sandbox may forbid listing the interfaces.
+        return socket.AF_UNSPEC
+    if hosts and not any(":" in host for host in hosts):
+        return socket.AF_INET
+    return socket.AF_UNSPEC
 
 
 def _is_ip_address(host: str) -> bool:

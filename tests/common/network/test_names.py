@@ -65,10 +65,22 @@ async def test_failure_names_the_host_and_lasts_until_the_next_lookup_succeeds(s
     assert names.resolver.get_failure("till") is None
 
 
-async def test_ipv4_address_is_found_while_only_loopback_has_one(service):
-    service.has_ipv4_interface = False
-    service.addresses["till"] = ["127.0.1.1"]
-    assert await names.resolver.resolve("till") == ("127.0.1.1",)
+@pytest.mark.parametrize("interfaces", [(), ("fe80::9",), ("10.0.0.9", "fd00::9")])
+async def test_both_families_are_found_unless_the_device_has_only_ipv4(service, interfaces):
+    service.own_addresses = {"127.0.0.1", "::1", *interfaces}
+    service.addresses["till"] = ["127.0.1.1", "fd00::4"]
+    assert await names.resolver.resolve("till") == ("127.0.1.1", "fd00::4")
+
+
+async def test_device_with_only_ipv4_asks_for_no_ipv6_address(service):
+    service.own_addresses = {"127.0.0.1", "::1", "10.0.0.9"}
+    service.addresses["till"] = ["10.0.0.4", "fd00::4"]
+    assert await names.resolver.resolve("till") == ("10.0.0.4",)
+
+
+async def test_name_resolves_where_interfaces_cannot_be_listed(service, monkeypatch):
+    monkeypatch.setattr(names, "get_local_addresses", Mock(side_effect=PermissionError))
+    assert await names.resolver.resolve("kiosk") == ("10.0.0.1", "10.0.0.2")
 
 
 async def test_silent_name_server_is_an_error_of_its_own_and_gets_no_second_lookup(service, monkeypatch):
