@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import random
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -25,6 +26,8 @@ MIB = 1 << 20
 # Overhead beyond 1.1 × the memory tier: 67 MiB for the idle interpreter and cloud client, plus write queues of up to
 # 32 MiB each for the disk and the cloud.
 BASE_MIB = 128
+if Path(sys.prefix, "conda-meta").is_dir():
+    BASE_MIB += 22  # With conda-forge's Python 3.14 and MKL, an idle node takes 104 MiB instead of 82.
 SHAPES = ((196, 768), (577, 1024))
 NOISE = np.random.default_rng(0).standard_normal((577, 1024), np.float32)
 PAYLOAD = "application/vnd.edgecache.payload"
