@@ -143,9 +143,10 @@ def _ask_system(host: str) -> Sequence[str]:
 
 
 def _choose_family() -> socket.AddressFamily:
-    """Spare a device that has only IPv4 the AAAA query, which some name servers never answer.
+    """Return `AF_INET` if this device has only IPv4 addresses, and otherwise `AF_UNSPEC`.
 
-    AI_ADDRCONFIG does that too, but also hides 127.0.0.1 from a device that has only a link-local IPv6 address so far.
+    Some name servers never answer AAAA queries, so a device that cannot use IPv6 should not send them. `AI_ADDRCONFIG`
+    would also prevent that, but it hides 127.0.0.1 while the device has only a link-local IPv6 address.
     """
     try:
         hosts = [host for host in get_local_addresses("").all if not is_loopback(host)]
