@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
@@ -65,11 +66,18 @@ class NodeQueries:
         except (*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
             return None
 
+    async def find_refusal(self, url: str, timeout_s: float) -> str:
+        """Return why the node at `url` refuses this client, or an empty string if it does not or fails to respond."""
+        with suppress(*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError, CorruptPayload):
+            response = await self._sender.send("GET", URL(f"{url}/v1/cluster"), {}, None, timeout_s, CLUSTER_BYTES_MAX)
+            if response.status in (401, 403):
+                return response.to_error().detail
+        return ""
+
     async def get_from_each(
         self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]
     ) -> dict[str, _T]:
         """GET `path` from all `urls` concurrently and return the parsed responses by URL, omitting nodes that fail."""
-        # Discovery calls this while requests hold the shared slots.
         slots = asyncio.Semaphore(CONCURRENT_QUERIES_MAX)
         timeout_s = self._sender.connect_timeout_s
         if len(urls) == 1:  # The only node gets time for a second SYN.

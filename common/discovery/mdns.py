@@ -22,7 +22,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -69,31 +68,12 @@ ANSWER_WAIT_S = 1.5
 INTERFACES_POLL_S = 3.0
 RETRY_BACKOFF_MAX_S = 60.0
 STOP_TIMEOUT_S = 0.8
-# `find_nodes` returns this long after the first response. The others arrive within 120 ms (RFC 6762, section 6).
-SETTLE_S = 0.25
 
 
 # The errors that the kernel, the network and zeroconf raise when mDNS is currently unavailable.
 _MDNS_ERRORS = (OSError, ZeroconfError, *aio.TIMEOUT_ERRORS)
 
 _log = logging.getLogger(__name__)
-
-
-def _isolate_random_delays() -> None:
-    """Give zeroconf a generator of its own, for which it has no option.
-
-    It draws its delays from Python's global one, so a search for a node would change how a seeded program shuffles.
-    """
-    generator = random.SystemRandom()
-    replacements = ("random", random, generator), ("randint", random.randint, generator.randint)
-    for module_name, module in sys.modules.copy().items():
-        if module_name.startswith("zeroconf."):
-            for name, shared, private in replacements:
-                if getattr(module, name, None) is shared:
-                    setattr(module, name, private)
-
-
-_isolate_random_delays()
 
 
 class MdnsDiscovery:
@@ -260,21 +240,17 @@ class _Failure:
     backoff_s: float
 
 
-async def browse_nodes(
-    timeout_s: float, settle_s: float | None = None, available: Iterable[InterfaceAddress] | None = None
-) -> list[ServiceRecord]:
+async def browse_nodes(timeout_s: float, available: Iterable[InterfaceAddress] | None = None) -> list[ServiceRecord]:
     """Browse for nodes without announcing anything, and return their records in order of arrival.
 
-    This listens on all interfaces, or on those in `available`, for `timeout_s`. If `settle_s` is given, it returns that
-    long after the first record instead. The result is empty if mDNS is unavailable.
+    This listens on all interfaces, or on those in `available`, for `timeout_s`. The result is empty if mDNS is
+    unavailable.
     """
     records: dict[ServiceRecord, None] = {}
-    first = asyncio.Event()
 
     def on_record(record: ServiceRecord | IgnoreReason) -> None:
         if isinstance(record, ServiceRecord) and len(records) < CANDIDATES_MAX:
             records[record] = None
-            first.set()
 
     addresses = addresses_to_announce("0.0.0.0", list_interface_addresses() if available is None else available)
     endpoints = [_MdnsEndpoint(local, on_record) for local in addresses]
@@ -285,27 +261,10 @@ async def browse_nodes(
                 for endpoint in endpoints:
                     with contextlib.suppress(*_MDNS_ERRORS):
                         await endpoint.open(None)
-            # On Python 3.10, zeroconf swallows a cancellation while it starts, which uses up the timeout above.
-            async with aio.timeout_at(deadline):
-                if settle_s is not None:
-                    await first.wait()
-                await asyncio.sleep(timeout_s if settle_s is None else settle_s)
+        await asyncio.sleep(deadline - asyncio.get_running_loop().time())
     finally:
         await asyncio.gather(*(endpoint.close() for endpoint in endpoints))
     return list(records)
-
-
-async def find_nodes(timeout_s: float) -> list[tuple[str, str]]:
-    """Return the name and HTTP URL of each node discovered by mDNS, without duplicates and with loopback nodes first.
-
-    Returns 0.25 s after the first response, or returns an empty list after `timeout_s`.
-    """
-    records = [record for record in await browse_nodes(timeout_s, SETTLE_S) if record.http_port]
-    records.sort(key=lambda record: (not record.received_on.is_loopback, record.name, record.address))
-    nearest: dict[str, ServiceRecord] = {}
-    for record in records:
-        nearest.setdefault(record.id, record)
-    return [(record.name, f"http://{record.address[0]}:{record.http_port}") for record in nearest.values()]
 
 
 class _MdnsEndpoint:

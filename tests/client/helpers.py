@@ -15,10 +15,6 @@ MINE: Any = {"encoder": "mine", "version": "1"}
 NOWHERE = "http://127.0.0.1:1"  # Nothing listens on this port.
 
 
-async def nobody(timeout_s: float) -> list[tuple[str, str]]:
-    return []
-
-
 def environment_without_certificates() -> dict[str, str]:
     """Return an environment for a new interpreter in which importing aiohttp does not parse the system's CA bundle."""
     return {**os.environ, "SSL_CERT_FILE": os.devnull}

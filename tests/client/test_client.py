@@ -17,7 +17,7 @@ from edgecache.protocol.errors import InvalidValue
 from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 
-from .helpers import ARRAY, DIGEST, MINE, NOWHERE, PHOTO, nobody
+from .helpers import ARRAY, DIGEST, MINE, NOWHERE, PHOTO
 
 if TYPE_CHECKING:
     from tests.cluster import LocalNode
@@ -181,7 +181,6 @@ async def test_unnamed_encoder_output_is_not_stored(connect: Connect, node: Loca
 @pytest.mark.parametrize("url", [NOWHERE, None])
 async def test_local_encoder_works_without_a_node(url: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_nodes, "DEFAULT_URL", NOWHERE)
-    monkeypatch.setattr("edgecache.common.discovery.mdns.find_nodes", nobody)
     async with Client(url, encode=mine, **MINE) as cache:
         encoded = await cache.encode(PHOTO)
         assert np.array_equal(encoded.array, ARRAY)

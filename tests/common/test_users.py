@@ -48,3 +48,15 @@ def test_owner_is_named_but_only_paths_in_the_home_get_a_chown(tmp_path, monkeyp
         elsewhere = users.explain_foreign_owner(root)
     assert in_home == f"{path} belongs to user root; `sudo chown -R ana {path}` makes it yours"
     assert elsewhere.endswith("belongs to user root")
+
+
+def test_containers_count_as_their_owner_and_only_other_login_users_are_neighbors(tmp_path, monkeypatch):
+    (tmp_path / "subuid").write_text("# ana:1:9999999\nana:100000:65536\n1501:165536:65536\ngone:231072:65536\n")
+    monkeypatch.setattr(users, "_SUBORDINATE_UIDS", tmp_path / "subuid")
+    monkeypatch.setattr(pwd, "getpwnam", {"ana": SimpleNamespace(pw_uid=1000)}.__getitem__)
+    monkeypatch.setitem(ACCOUNTS, 100500, SimpleNamespace(pw_name="from-ldap", pw_shell="/bin/bash"))
+    owners = map(users.find_container_owner, [99999, 100000, 165535, 165536, 231072, 100500])
+    assert list(owners) == [99999, 1000, 1000, 1501, 231072, 100500]
+    isolate(monkeypatch, users, "os").geteuid = lambda: 1501
+    neighbors = map(users.name_neighbor, [None, 0, 998, 61234, 1501, 165536, 1000, 100000])
+    assert list(neighbors) == [""] * 6 + ["ana"] * 2

@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 
 import pytest
-from aiohttp import web
 from edgecache.node.monitoring.health import EncoderHealth
 from edgecache.protocol.keys import parse_digest
 from edgecache.protocol.phases import Phase, describe_phase
@@ -15,11 +14,12 @@ from tests.fixtures import cluster, connect, node, serve  # noqa: F401
 FEATURES = f"/v1/features/{'5' * 64}"
 
 
-async def test_released_clients_find_the_sentences_that_they_match(node, serve, connect, monkeypatch):  # noqa: F811
+async def test_released_clients_find_the_sentences_that_they_match(node, serve, connect):  # noqa: F811
     cache = await connect(node)
     await cache.put("name:shelf", [1.0, 2.0], encoder="mine@1")
     await cache.put("name:shelf", [1.0, 2.0], encoder="mine@2")
     http = await serve(node, tokens=["a-token"])
+    http.session.headers["Authorization"] = "Bearer a-token"
 
     async def check(request, status, code, pattern, parameter=None):
         problem = await (await request).json()
@@ -35,7 +35,7 @@ async def test_released_clients_find_the_sentences_that_they_match(node, serve, 
     text = http.post("/v1/features", data=b"photo.jpg")
     await check(text, 415, "not_an_image", "^the body is .* The body must be the image file itself: curl ")
     await check(http.get("/v1/features/name:shelf?encoder=mine"), 400, "ambiguous_encoder", r" version=\S")
-    monkeypatch.setattr(web.BaseRequest, "remote", "192.0.2.7")
+    del http.session.headers["Authorization"]
     await check(http.get(FEATURES), 401, "token_required", "needs Authorization: ")
     wrong_token = http.get(FEATURES, headers={"Authorization": "Bearer another"})
     await check(wrong_token, 401, "token_invalid", "the Authorization header does not contain ")

@@ -24,12 +24,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache import SyncClient
-from edgecache.node.daemon.private_node.lock import displace_private_node
 from safetensors.numpy import save_file
 
 from tests import forks
 from tests.system import page_programs
-from tests.system.nodes import Nodes
+from tests.system.nodes import CLIENT, Nodes
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -216,27 +215,21 @@ def test_private_node_example_runs_as_pasted_without_a_node() -> None:
                 for _ in range(2)
             )
         finally:
-            with displace_private_node(Path(home, ".local/share/edgecache")):
-                pass  # It has exited.
+            subprocess.run([sys.executable, "-c", CLIENT, "stop"], env=inherited | {"HOME": home}, check=True)
     assert first.stdout == "computing docs/photos/coffee.jpg\n(768,)\n(768,)\n", first.stderr
     assert first.stderr.startswith("Started a private edgecache node")
     assert (second.stdout, second.stderr) == ("(768,)\n(768,)\n", "")
 
 
-# Keeps the example away from any nodes that run on the developer's machine or network.
+# Keeps the example away from any nodes that run on the developer's machine.
 _NO_OTHER_NODES = """
 def isolate():
     import socket
     from edgecache.client.transports import http
-    from edgecache.common.discovery import mdns
-
-    async def find_nothing(*arguments, **options):
-        return []
 
     isolate.closed_port = socket.socket()
     isolate.closed_port.bind(("127.0.0.1", 0))
     http.DEFAULT_URL = "http://%s:%d" % isolate.closed_port.getsockname()
-    mdns.find_nodes = find_nothing
 isolate()
 """
 

@@ -46,8 +46,8 @@ VERSION = "1.0.0"
 
 _PROBLEMS = {
     400: "A digest, query or body is invalid",
-    401: "The request comes from another machine and lacks the cluster key's token",
-    403: "The Host or Origin header names another site, the token does not permit this, or HTTPS is required",
+    401: "The request lacks a token of the cluster key",
+    403: "The Host or Origin header is foreign, the user or token is not permitted this, or HTTPS is required",
     404: "No node holds the features, or the encoder is unknown",
     406: "The Accept header matches no supported media type",
     409: "Another encoder version is current, or the feature dimension does not match",
@@ -257,7 +257,7 @@ _PATH_DIGEST: _Json = _DIGEST_OR_NAME | {"anyOf": [*_DIGEST_OR_NAME["anyOf"], _S
 _TOKEN: _Json = {
     "type": "http",
     "scheme": "bearer",
-    "description": "The output of edgecache key token FILE. A node with a cluster key requires it from other machines",
+    "description": "The output of edgecache key token FILE. A node with a cluster key requires it, even on loopback",
 }
 
 _PARAMETERS: _Json = {

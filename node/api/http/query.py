@@ -35,6 +35,7 @@ from ....protocol.messages import ANNOUNCED_BYTES_MAX
 from ....protocol.names import is_name
 from ....protocol.namespaces import Namespace
 from ....protocol.problems import ProblemCode
+from ...lookup.memory_reader import LOCAL_STREAM
 from ...lookup.query import TIMEOUT_S, FeatureQuery
 from ...lookup.results import LookupScope
 from .problems import unknown_name_error
@@ -206,7 +207,7 @@ def describe_image(request: web.Request, digest: bytes) -> str:
 
 def stream_name(request: web.Request, query: FeatureQuery) -> str:
     """Return the stream named in the query, defaulting to the client's address."""
-    return query.stream if query.stream is not None else request.remote or ""
+    return query.stream if query.stream is not None else request.remote or LOCAL_STREAM
 
 
 def elapsed_ms(started: float) -> float:

@@ -14,7 +14,7 @@ import pytest
 from edgecache.common.discovery import mdns as discovery
 from edgecache.common.discovery.candidates import Announcement, IgnoreReason, PeerCandidate
 from edgecache.common.discovery.interfaces import InterfaceAddress
-from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes, find_nodes
+from edgecache.common.discovery.mdns import SERVICE_TYPE, MdnsDiscovery, browse_nodes
 from edgecache.compat import aio
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 from zeroconf import DNSCache, Zeroconf
@@ -209,21 +209,16 @@ async def test_rogue_announcements_are_ignored_and_counted() -> None:
 
 
 @pytest.mark.slow
-async def test_a_client_finds_the_nodes_that_serve_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
+async def test_browsing_finds_each_node_and_its_http_port() -> None:
     cluster = secrets.token_hex(4)
     a, b = make_announcement(cluster, f"a-{cluster}"), make_announcement(cluster, f"b-{cluster}", http_port=0)
     async with node(a) as (_, at_a), node(b):
         await at_a.until(lambda seen: len(seen) == 1)
-        # Each call returns soon after the first response, which may come from another user's node on this machine.
+        ports: dict[str, int] = {}
         async with aio.timeout(DEADLINE_S):
-            while (a.name, "http://127.0.0.1:7440") not in (found := await find_nodes(DEADLINE_S)):
-                pass
-        assert b.name not in [name for name, _ in found]
-        ids: set[str] = set()
-        async with aio.timeout(DEADLINE_S):
-            while not {a.id, b.id} <= ids:
-                ids |= {service.id for service in await browse_nodes(DEADLINE_S, settle_s=0.3, available=[LO])}
+            while not {a.id, b.id} <= ports.keys():
+                ports |= {service.id: service.http_port for service in await browse_nodes(0.5, available=[LO])}
+    assert (ports[a.id], ports[b.id]) == (7440, 0)
 
 
 class FakeZeroconf:
@@ -286,15 +281,8 @@ async def test_search_ends_in_time_if_zeroconf_is_still_starting(monkeypatch: py
     for name in "AsyncZeroconf", "AsyncServiceBrowser":
         monkeypatch.setattr(discovery, name, lambda *_, **__: eth)
     async with aio.timeout(1.5):
-        assert await browse_nodes(1, settle_s=0.25, available=[ETH]) == []
+        assert await browse_nodes(1, available=[ETH]) == []
 
 
 async def test_browse_without_interfaces_finds_nothing() -> None:
     assert await browse_nodes(0.01, available=[]) == []
-
-
-async def test_search_leaves_the_programs_random_numbers_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discovery, "list_interface_addresses", lambda: [LO])
-    before = random.getstate()
-    await find_nodes(0.2)
-    assert random.getstate() == before

@@ -12,6 +12,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from edgecache.common import file_systems
+from edgecache.common.network import cluster_key
 from edgecache.common.network.cluster_key import (
     FILE_BYTES_MAX,
     ClusterKey,
@@ -22,6 +24,8 @@ from edgecache.common.network.cluster_key import (
     rotate,
 )
 from edgecache.protocol.errors import InvalidValue
+
+from tests.spies import isolate
 
 SECRET = bytes(range(32))
 LINE = f"edgecache-key-1:{SECRET.hex()}\n"
@@ -180,6 +184,33 @@ def test_warns_if_other_users_can_read_key(
     with caplog.at_level(logging.WARNING):
         read_keys(path)
     assert ("chmod 600" in caplog.text) is warned
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "stores_modes", "is_refused"),
+    [
+        (41501, 0o644, True, True),
+        (41501, 0o640, True, False),
+        (41501, 0o644, False, False),
+        (0, 0o644, True, False),
+        (41502, 0o644, True, False),
+    ],
+)
+def test_node_refuses_a_public_key_only_if_its_chmod_would_help(
+    owner, mode, stores_modes, is_refused, tmp_path, monkeypatch
+):
+    path = tmp_path / "key"
+    path.write_text(LINE)
+    monkeypatch.setattr(file_systems, "stores_modes", lambda descriptor: stores_modes)
+    isolate(monkeypatch, cluster_key, "os").geteuid = lambda: 41501 if owner else 0
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", lambda _: SimpleNamespace(st_uid=owner, st_mode=stat.S_IFREG | mode))
+        keys = read_keys(path)
+        if is_refused:
+            with pytest.raises(InvalidValue, match=f"run chmod 600 {path}"):
+                cluster_key.read_node_keys(path)
+        else:
+            assert cluster_key.read_node_keys(path) == keys
 
 
 def test_the_repr_of_a_key_hides_its_secrets() -> None:

@@ -6,13 +6,15 @@ import shutil
 import numpy as np
 import pytest
 
+from tests.certificates import write_certificate
 from tests.prerequisites import report_missing
 from tests.system.nodes import until
 from tests.system.scenarios.devices import ROOT
 from tests.system.scenarios.workers import add_folder, add_worker
 
 MANUAL = (ROOT / "docs/http.md").read_text().split("```nginx\n")[1].partition("```")[0]
-DEFAULTS = "server { location /cache/ { proxy_pass http://127.0.0.1:7440/; } }"
+DEFAULTS = """server { listen 443 ssl; ssl_certificate cert.pem; ssl_certificate_key key.pem;
+    location /cache/ { proxy_pass http://127.0.0.1:7440/; } }"""
 WEBSOCKETS = """proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade;
     proxy_set_header Connection $http_connection; proxy_pass"""
 SERVERS = {
@@ -27,6 +29,8 @@ http.urlopen(http.Request(os.environ["EDGECACHE_URL"] + sys.argv[1], None, {"Aut
 
 
 def start_nginx(device, server):
+    write_certificate(device.home, host=device.address)
+    server = server.replace("/etc/ssl/fullchain.pem", "cert.pem").replace("/etc/ssl/private/privkey.pem", "key.pem")
     paths = " ".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     main = "daemon off; master_process off; user root; pid nginx.pid; error_log nginx.log; events {}"
     device.write("nginx.conf", f"{main} http {{ access_log off; {paths} {server} }}")
@@ -57,7 +61,8 @@ def test_ordinary_jobs_work_through_nginx(site, setup):
     start_nginx(server, SERVERS[setup])
     laptop = site.add("laptop")
     token = server.succeed("edgecache key token cluster.key").stdout.strip()
-    laptop.environment |= {"EDGECACHE_URL": f"http://{server.address}:80/cache", "EDGECACHE_TOKEN": token}
+    laptop.environment |= {"EDGECACHE_URL": f"https://{server.address}/cache", "EDGECACHE_TOKEN": token}
+    laptop.environment["SSL_CERT_FILE"] = str(server.home / "cert.pem")
 
     # The cloud takes several seconds to deliver this entry, during which a direct client would get receipts.
     features = np.random.default_rng(0).standard_normal((250, 768), np.float32)

@@ -1,0 +1,106 @@
+"""Opens HTTP connections, and checks who is at the other end of those on this machine."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, cast
+
+import aiohttp
+from yarl import URL
+
+from ...common.discovery.interfaces import is_loopback
+from ...common.network import local, socket_owners
+from ...common.network.base import format_address
+from ...common.users import name_neighbor
+from .. import environment
+from .http_resolver import HttpResolver
+
+if TYPE_CHECKING:
+    import socket
+
+    from aiohttp.client_proto import ResponseHandler
+    from aiohttp.tracing import Trace
+
+    from ...common.network.base import Address
+
+
+class UntrustedServer(aiohttp.ClientConnectionError):
+    """A request was not sent, because the server could not be verified. The message includes the remedy."""
+
+
+class NodeConnector(aiohttp.TCPConnector):
+    """Sends no secret and no unasked request to another login user, and uses a local node's Unix socket if it can.
+
+    Each connection is checked once it is open, because anyone can take a port while its node restarts.
+    """
+
+    def __init__(self, *, has_credentials: bool, has_chosen_node: bool) -> None:
+        """Without credentials, a caller that `has_chosen_node` may connect to any user's node."""
+        # Waiting for a pool slot would look like a slow node.
+        super().__init__(limit=0, resolver=HttpResolver(), use_dns_cache=False)
+        self._has_credentials = has_credentials
+        self._has_chosen_node = has_chosen_node
+
+    async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> ResponseHandler:
+        tcp = await super()._create_connection(req, traces, timeout)
+        if req.is_ssl():
+            return tcp
+        with ExitStack() as unused:
+            unused.callback(tcp.close)
+            connection = _get_socket(tcp)
+            address: Address = connection.getpeername()[:2]
+            if is_loopback(address[0]):
+                server = socket_owners.find_server(connection)
+                self._check_user(server, address)
+                if not self._has_credentials and (unix := await self._connect_unix(address, server)) is not None:
+                    return unix
+            unused.pop_all()
+        return tcp
+
+    async def _connect_unix(self, address: Address, server: int | None) -> ResponseHandler | None:
+        """Connect to the Unix socket on which the node at `address` serves its admitted users without a token.
+
+        Returns None if there is none, as for a proxy. Anyone can bind its name, so it must belong to the same user as
+        the port. That user is `server`, unless the system cannot tell.
+        """
+        if local.HAS_ABSTRACT_SOCKETS:
+            with suppress(OSError), ExitStack() as unused:
+                unix = await local.connect_unix(self._factory, local.http_socket_name(address))
+                unused.callback(unix.close)
+                listener, _ = local.peer_credentials(_get_socket(unix))
+                if server in (None, listener):
+                    self._check_user(listener, address)
+                    unused.pop_all()
+                    return unix
+        return None
+
+    def _check_user(self, server: int | None, address: Address) -> None:
+        """Raise `UntrustedServer` if the user `server` must not receive this client's requests."""
+        neighbor = name_neighbor(server)
+        if neighbor and self._has_credentials:
+            raise UntrustedServer(
+                f"it belongs to user {neighbor} and was not verified by TLS, so nothing was sent; use a node with "
+                "this cluster key, and print an earlier token again with edgecache key token FILE"
+            )
+        if neighbor and not self._has_chosen_node:
+            raise UntrustedServer(explain_neighbor(neighbor, f"http://{format_address(address)}"))
+
+
+def find_neighbor(url: str) -> str:
+    """Return the name of the other login user who listens at a loopback `url`, or an empty string."""
+    parsed = URL(url)
+    return name_neighbor(socket_owners.find_listener((parsed.host or "", parsed.port or 0)))
+
+
+def explain_neighbor(user: str, url: str) -> str:
+    """Return why a client without a URL does not use the node of `user` at `url`."""
+    return f"it belongs to user {user}; to use it anyway, set {environment.URL}={url}"
+
+
+def _get_socket(protocol: ResponseHandler) -> socket.socket:
+    connection = None if protocol.transport is None else protocol.transport.get_extra_info("socket")
+    if connection is None:
+        raise aiohttp.ServerDisconnectedError
+    return cast("socket.socket", connection)

@@ -1,0 +1,78 @@
+"""Real nodes and programs under several accounts of one device, as the kernel identifies them."""
+
+import os
+
+import pytest
+from edgecache.common.network.cluster_key import create_key_file
+
+from tests.system.accounts import open_accounts
+from tests.system.nodes import CLIENT
+
+SERVICE, OWNER, NEIGHBOR = 901, 41501, 41502
+URL = "http://127.0.0.1:7440"
+CACHED = """
+import edgecache
+embed = edgecache.cached(lambda text: print("computed", flush=True) or len(text), name="my-model", version="1")
+assert [embed("text"), embed("longer")] == [4, 6]
+"""
+PLAIN_HTTP = """
+import http.client, sys
+connection = http.client.HTTPConnection(sys.argv[1], 7440)
+connection.request("GET", "/v1/entries")
+print(connection.getresponse().status, end="")
+"""
+PUT = "import edgecache, numpy; edgecache.SyncClient().put('ab' * 32, numpy.ones(4, 'f4'), encoder='mine@1')"
+
+
+@pytest.fixture
+def account(lan):
+    with open_accounts(lan) as create:
+        yield create
+
+
+def create_key(account, uid):
+    create_key_file(path := account.home / "cluster.key")
+    os.chown(path, uid, uid)
+    return str(path)
+
+
+def test_keyed_service_serves_admitted_users_and_tokens_but_never_plain_tcp(account):
+    service, owner, neighbor = map(account, (SERVICE, OWNER, NEIGHBOR))
+    key = create_key(service, SERVICE)
+    with service.regular_node("--cluster-key", key, "--admit", str(OWNER)):
+        owner.run(PUT)
+        assert service.run(PLAIN_HTTP, "127.0.0.1")[0] == "401"  # A forwarder may run as the node's user.
+        assert f"--admit {NEIGHBOR}" in neighbor.run(CLIENT, "ls", succeeds=False)[1]
+        token = service.run(CLIENT, "key", "token", key)[0]
+        assert "ab" * 6 in neighbor.run(CLIENT, "ls", EDGECACHE_TOKEN=token)[0]
+
+        output, errors = neighbor.run(CACHED)
+        assert (output, errors.count(f"--admit {NEIGHBOR}")) == ("computed\n" * 2, 1)
+        assert neighbor.run(CACHED)[0] == ""
+        assert "my-model" not in owner.run(CLIENT, "status")[0]
+
+
+def test_keyless_node_serves_only_its_user(account):
+    owner, neighbor = account(OWNER), account(NEIGHBOR)
+    with owner.regular_node():
+        assert [each.run(PLAIN_HTTP, "127.0.0.1")[0] for each in (owner, neighbor)] == ["200", "403"]
+        seed = "--listen", "127.0.0.1:7450", "--seed", "127.0.0.1:7441", "--admit", str(OWNER)
+        with neighbor.regular_node(*seed), owner.regular_node("--listen", "127.0.0.1:7460", *seed[2:4]):
+            wait = "import edgecache, time\nwhile len(edgecache.SyncClient().cluster()['members']) < 2: time.sleep(0.1)"
+            owner.run(wait)
+            members = owner.run(CLIENT, "peers", "--json")[0]
+    assert ":7460" in members
+    assert ":7450" not in members
+
+
+def test_program_uses_a_neighbors_open_node_only_if_the_url_names_it(account):
+    owner, neighbor = account(OWNER), account(NEIGHBOR)
+    with neighbor.regular_node("--insecure"):
+        for program in (PUT,), (CLIENT, "ls"):
+            errors = owner.run(*program, succeeds=False)[1]
+            assert f"belongs to user {NEIGHBOR}; to use it anyway, set EDGECACHE_URL={URL}" in errors
+        owner.run(CACHED)
+        assert "my-model" not in neighbor.run(CLIENT, "status")[0]
+        assert "my-model" in owner.run(CLIENT, "status")[0]
+        owner.run(CACHED, EDGECACHE_URL=URL)
+        assert "my-model" in neighbor.run(CLIENT, "status")[0]
