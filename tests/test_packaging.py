@@ -124,5 +124,9 @@ def test_container_build_copies_all_sources() -> None:
 
 @pytest.mark.parametrize("page", [*PACKAGING.iterdir(), ROOT / "docs/running.md"], ids=lambda page: page.name)
 def test_environment_variables_exist(page: Path) -> None:
-    known = {f"EDGECACHE_{key.upper()}" for key in config.PARSERS} | {"EDGECACHE_URL", "EDGECACHE_NATIVE"}
+    known = {f"EDGECACHE_{key.upper()}" for key in config.PARSERS} | {
+        "EDGECACHE_URL",
+        "EDGECACHE_TOKEN",
+        "EDGECACHE_NATIVE",
+    }
     assert set(re.findall(r"\bEDGECACHE_[A-Z_]+\b", page.read_text())) <= known

@@ -9,6 +9,7 @@ import zipfile
 from contextlib import ExitStack
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from edgecache.common.network.cluster_key import create_key_file, rotate
@@ -25,7 +26,7 @@ def service(tmp_path, monkeypatch):
     spec = importlib.util.spec_from_file_location("service", ROOT / "packaging/service.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    for name in ("PREFIX", "BACKUP", "FAILED", "COMMAND", "UNIT", "SETTINGS", "KEY_FILE", "DATA"):
+    for name in ("PREFIX", "BACKUP", "FAILED", "COMMAND", "UNIT", "SETTINGS", "CAMERAS_SETTINGS", "KEY_FILE", "DATA"):
         setattr(module, name, tmp_path / name.lower())
     monkeypatch.chdir(tmp_path)
     handlers = {number: signal.getsignal(number) for number in module.INTERRUPTS}
@@ -91,6 +92,24 @@ def test_setting_a_variable_keeps_the_others_and_can_be_undone(service):
     assert service.SETTINGS.read_bytes() == before
 
 
+@pytest.mark.parametrize("before", [None, "EDGECACHE_DISK=1GiB\n", "EDGECACHE_ADMIT=www-data\n"])
+def test_installer_admits_its_user_and_the_cameras_and_hides_the_settings(service, monkeypatch, before):
+    def read_config():
+        admitted = service.read(service.SETTINGS).partition("EDGECACHE_ADMIT=")[2]
+        return service.Config("", "", False, "", [], admitted.replace(",", " ").split())
+
+    service.read_config = read_config
+    service.pwd = SimpleNamespace(getpwuid={1000: SimpleNamespace(pw_name="pi")}.__getitem__)
+    monkeypatch.setenv("SUDO_UID", "1000")
+    if before is not None:
+        service.SETTINGS.write_text(before)
+        service.SETTINGS.chmod(0o644)
+    for _ in range(2):
+        config = service.configure("", "", ExitStack())
+    assert config.admitted == [*["www-data"] * ("www-data" in str(before)), "pi", "edgecache-cameras"]
+    assert not service.SETTINGS.stat().st_mode & 0o007
+
+
 def test_failed_step_is_named_and_restores_the_environment(service):
     service.PREFIX.mkdir()
     (service.PREFIX / "extras").write_text("video")
@@ -123,7 +142,7 @@ def test_report_repeats_the_model_the_extras_and_the_warnings(service, capsys):
     (service.PREFIX / "bin").mkdir(parents=True)
     (service.PREFIX / "bin/edgecache").symlink_to("/usr/bin/true")
     create_key_file(service.NEW_KEY)
-    config = service.Config("http://127.0.0.1:7440", "cluster.key", True, "siglip2-base?output=pooled", ["A typo"])
+    config = service.Config("http://127.0.0.1:7440", "cluster.key", True, "siglip2-base?output=pooled", ["A typo"], [])
     service.report(config, {"http": "", "peer": "10.99.0.1:7441", "encoder_status": None}, "new", "images,text")
     output = capsys.readouterr().out
     command = "KEY=cluster.key 'ENCODER=siglip2-base?output=pooled' EXTRAS=images,text"
