@@ -4,7 +4,8 @@
     python examples/watch_camera.py docs/corridor.mp4 --name corridor
     edgecache similar --text "a cat" --camera corridor
 
-The client finds the node through EDGECACHE_URL.
+The client finds the node through EDGECACHE_URL. For a camera with a self-signed certificate, pass
+`tls_verify="camera.pem"` to `watch` below.
 """
 
 from __future__ import annotations

@@ -10,10 +10,11 @@ import io
 import re
 import ssl
 from collections.abc import Mapping
-from http.client import HTTPException
+from http.client import HTTPException, HTTPResponse
 from http.cookiejar import CookieJar
+from typing import Any
 from urllib import request
-from urllib.error import HTTPError
+from urllib.error import HTTPError, URLError
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from .proxies import find_proxy
@@ -31,10 +32,12 @@ class HlsFetcher:
     def __init__(self, context: ssl.SSLContext, timeout_s: float) -> None:
         self.error: OSError | None = None
         """The latest failure. Its message contains no URL."""
+        self.rejected_server: tuple[str, int] | None = None
+        """The host and port of the latest server whose certificate was rejected."""
         self._context, self._timeout_s = context, timeout_s
         self._has_playlist = False
         self._cookies = CookieJar()
-        self._passwords = request.HTTPPasswordMgrWithDefaultRealm()
+        self._passwords = _Passwords()
 
     def __call__(self, url: str, _flags: int, options: Mapping[str, str]) -> io.BytesIO:
         """Return the resource at `url`. A failure gives an empty one, because PyAV prints the errors of a callback."""
@@ -46,6 +49,8 @@ class HlsFetcher:
         except HTTPError as error:
             error.close()
             self.error = OSError(errno.EACCES if error.code in (401, 403) else errno.EPROTO, f"HTTP error {error.code}")
+        except _Rejected as error:
+            self.error, self.rejected_server = OSError(errno.EIO, "download failed"), error.server
         except (OSError, HTTPException, ValueError) as error:
             cause = getattr(error, "reason", error)
             is_plain = isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError)
@@ -57,13 +62,12 @@ class HlsFetcher:
         if parts.scheme not in ("http", "https", "data"):
             raise OSError(errno.EPROTO, "a playlist may name only HTTP and HTTPS URLs")
         host = parts.netloc.rpartition("@")[2]
-        if parts.username is not None:
-            self._passwords.add_password(None, host, unquote(parts.username), unquote(parts.password or ""))
+        self._passwords.remember(url)
         url = quote(parts._replace(netloc=host, fragment="").geturl(), safe="%/:?=&@+,;$!*'()[]")
         proxy = find_proxy(*find_endpoint(url))
         opener = request.build_opener(
-            request.ProxyHandler({"http": proxy, "https": proxy} if proxy else {}),
-            request.HTTPSHandler(context=self._context),
+            _ProxyHandler({"http": proxy, "https": proxy} if proxy else {}),
+            _HttpsHandler(context=self._context),
             request.HTTPCookieProcessor(self._cookies),
             request.HTTPBasicAuthHandler(self._passwords),
             request.HTTPDigestAuthHandler(self._passwords),
@@ -81,6 +85,53 @@ class HlsFetcher:
         if response.url != url and data.startswith(_SIGNATURE):  # FFmpeg does not see the redirection.
             return _PLAYLIST_URI.sub(lambda uri: urljoin(response.url, uri[0]), data.decode()).encode()
         return data
+
+
+class _Passwords(request.HTTPPasswordMgr):
+    """Gives a password only to the scheme, host and port of its URL. urllib would send it to `http://` as well."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._by_origin: dict[tuple[str, str, int], tuple[str, str]] = {}
+
+    def remember(self, url: str) -> None:
+        parts = urlsplit(url)
+        if parts.username is not None:
+            self._by_origin[_find_origin(url)] = unquote(parts.username), unquote(parts.password or "")
+
+    def find_user_password(self, realm: str, authuri: str) -> tuple[str | None, str | None]:
+        return self._by_origin.get(_find_origin(authuri), (None, None))
+
+
+def _find_origin(url: str) -> tuple[str, str, int]:
+    return urlsplit(url).scheme, *find_endpoint(url)
+
+
+class _ProxyHandler(request.ProxyHandler):
+    """Routes a request only once. urllib would turn it into plain HTTP while it repeats it with the password."""
+
+    def proxy_open(self, req: request.Request, proxy: str, type: str) -> Any:
+        is_routed = req.host != unquote(urlsplit(req.full_url).netloc)
+        return None if is_routed else super().proxy_open(req, proxy, type)
+
+
+class _Rejected(Exception):
+    """The certificate of `server` is not trusted."""
+
+    def __init__(self, server: tuple[str, int]) -> None:
+        self.server = server
+
+
+class _HttpsHandler(request.HTTPSHandler):
+    """Names the server whose certificate is rejected, which after a redirect is not the one that was requested."""
+
+    def https_open(self, req: request.Request) -> HTTPResponse:
+        try:
+            return super().https_open(req)
+        except URLError as error:
+            if isinstance(error.reason, ssl.SSLCertVerificationError):
+                raise _Rejected(find_endpoint(req.full_url)) from None
+            raise
 
 
 class _ByteRange(io.BytesIO):

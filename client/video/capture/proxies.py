@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+import socket
+from base64 import b64encode
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 from ipaddress import ip_address, ip_network
+from urllib.parse import unquote, urlsplit
 
 # FFmpeg ignores a proxy that is not an http:// URL. An empty string would not reach the requests for HLS segments.
 _DIRECT = "direct"
@@ -26,6 +30,24 @@ def configure_proxy(scheme: str, host: str, port: int) -> dict[str, str]:
         listed = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
         os.environ["no_proxy"] = listed if host in listed.split(",") else f"{listed},{host}"
     return {"http_proxy": _DIRECT}
+
+
+def connect(address: tuple[str, int], timeout_s: float) -> socket.socket:
+    """Return a TCP connection to `address`, through its proxy if it has one. Raises `OSError` or `ValueError`."""
+    if (proxy := find_proxy(*address)) is None:
+        return socket.create_connection(address, timeout_s)
+    parts, headers = urlsplit(proxy), {}
+    if parts.username is not None:
+        credentials = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        headers["Proxy-Authorization"] = f"Basic {b64encode(credentials.encode()).decode()}"
+    try:
+        with closing(HTTPConnection(parts.hostname or "", parts.port or 80, timeout_s)) as tunnel:
+            tunnel.set_tunnel(*address, headers)
+            tunnel.connect()
+            connection: socket.socket = tunnel.sock.dup()
+            return connection
+    except HTTPException as error:
+        raise OSError(f"the proxy failed: {type(error).__name__}") from None
 
 
 def _matches(entry: str, host: str) -> bool:

@@ -49,7 +49,7 @@ class VideoSource:
     """The name for logs and errors, without credentials."""
     hint: str = ""
     """Advice to append to the error if the source cannot be opened."""
-    tls_verify: bool | str | None = None
+    tls_verify: bool | str = True
     """How to verify the server's certificate; see `TlsVerify`."""
     is_endless: bool = False
     """Whether a URL is tried again even if it serves a video that ends."""
