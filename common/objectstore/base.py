@@ -26,7 +26,7 @@ REQUEST_TIMEOUT_S = 300
 RETRIES_MAX = 2
 RETRY_TIMEOUT_S = 2 * REQUEST_TIMEOUT_S
 # Concurrency limits. A directory call occupies one or more obstore threads, which persist and use 10 to 40 KB each. A
-# cloud call occupies a connection.
+# cloud call occupies a connection. A directory's writes have their own threads, under a separate limit of this size.
 DIRECTORY_CALLS_MAX, CALLS_MAX = 4, 64
 # The download chunk size. Only a whole chunk counts as progress, and 16 downloads may share 1 Mbit/s.
 CHUNK_BYTES = 16 * 1024
@@ -49,6 +49,10 @@ class AccessDenied(RequestRejected):
         """`permission` is the missing permission, if the provider reported it."""
         super().__init__(message)
         self.permission = permission
+
+
+class FileAccessDenied(RequestRejected):
+    """The file modes of a directory store keep this user out. Unlike `AccessDenied`, callers never work around it."""
 
 
 class ObjectChanged(ObjectStoreError):

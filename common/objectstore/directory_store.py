@@ -12,12 +12,14 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...protocol.errors import InvalidValue
-from .base import ListedObject, ObjectStoreError
+from .base import FileAccessDenied, ListedObject, ObjectStoreError
+from .diagnostics import diagnose_file_error
+from .directory_files import FileWriter, create_directories, create_file, explain_denial
 from .names import FEATURES, MARKER, MARKER_TEXT, PACKS
 from .obstore_adapter import open_local
 
@@ -36,13 +38,15 @@ def open_directory_store(path: Path, *, was_used: bool) -> DirectoryStore:
     """
     store = DirectoryStore(path, was_used=was_used)
     try:
-        if not was_used and not path.is_dir():
-            exists = path.exists()
-            raise InvalidValue(
-                f"{path} is not a directory" if exists else f"{path} does not exist. Create it or mount its volume."
-            )
-        store.attach()
+        with _explain_permissions(path):
+            if not was_used and not _exists(path):
+                raise InvalidValue(f"{path} does not exist. Create it or mount its volume.")
+            if not was_used and not path.is_dir():
+                raise InvalidValue(f"{path} is not a directory")
+            store.attach()
     except OSError as error:
+        if not was_used and isinstance(error, FileAccessDenied):
+            raise InvalidValue(str(error)) from None
         if not was_used:
             raise InvalidValue(f"{path} cannot be used: {error.strerror or error}") from None
         _log.warning("degraded: %s", error)
@@ -62,10 +66,10 @@ def create_directory(path: Path) -> None:
 
     Raises `InvalidValue` if that fails, or if the nearest existing ancestor is empty and so may be an unmounted volume.
     """
-    ancestor = next(parent for parent in path.parents if parent.exists())
+    ancestor = next(filter(os.path.exists, path.parents))
     try:
-        if path.exists() or any(ancestor.iterdir()):
-            path.mkdir(parents=True, exist_ok=True)
+        if _exists(path) or any(ancestor.iterdir()):
+            create_directories(ancestor, path)
             return
     except OSError as error:
         raise InvalidValue(f"{path} cannot be created: {error.strerror}") from None
@@ -77,6 +81,24 @@ def is_on_root_filesystem(path: Path) -> bool:
     return path.stat().st_dev == os.stat("/").st_dev
 
 
+def _exists(path: Path) -> bool:
+    """Return whether `path` exists, or raise `OSError`. From Python 3.14 on, `Path.exists` hides a denied access."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def _explain_permissions(root: Path) -> Iterator[None]:
+    """Turn a permission error in the store at `root` into a `FileAccessDenied` that names the remedy."""
+    try:
+        yield
+    except (PermissionError, FileAccessDenied):
+        raise FileAccessDenied(explain_denial(root)) from None
+
+
 class DirectoryStore:
     """An `ObjectStore` in a directory. Operations raise `ObjectStoreError` while its volume is not mounted."""
 
@@ -86,31 +108,37 @@ class DirectoryStore:
         self._is_marked = was_used
         self._is_known = was_used  # Recognized by its marker or, if it is read-only, by its features.
         self._backend: ObstoreAdapter | None = None
+        self._root = path  # Once attached, this is without symlinks, which the backend resolves only once.
+        self._writer = FileWriter()
 
     def attach(self) -> ObstoreAdapter:
         """Verify the directory, create its marker if necessary, and return the underlying store. This call blocks.
 
-        Raises `ObjectStoreError` if the directory is missing, is not mounted, or is both empty and unwritable.
+        Raises `ObjectStoreError` if the directory is missing, is not mounted, or is both empty and unwritable, and
+        `PermissionError` if this user may not enter it, or may not write to it while it is empty.
         """
         marker = self._path / MARKER
-        if not marker.exists():
+        if not _exists(marker):
             if self._is_known and not self._is_valid_without_marker():
                 raise ObjectStoreError(
                     f"{self._path} is not mounted, or was emptied: {MARKER} is missing. "
                     "Mount the volume, or create that marker file to start over in this directory."
                 )
             try:
-                with contextlib.suppress(FileExistsError), marker.open("xb") as file:  # Another node may win the race.
+                with contextlib.suppress(FileExistsError), create_file(marker) as file:  # Another node may win.
                     file.write(MARKER_TEXT)
             except OSError as error:
                 if not self._has_features():
+                    if isinstance(error, PermissionError):
+                        raise
                     raise ObjectStoreError(f"{self._path} cannot be written: {error.strerror}") from None
                 if not self._is_known:
                     _log.warning("%s cannot be written (%s); using it read-only", self._path, error.strerror)
         self._is_marked |= marker.exists()
         self._is_known = True
         if self._backend is None:
-            self._backend = open_local(self._path)
+            self._root = self._path.resolve()
+            self._backend = open_local(self._root)
         return self._backend
 
     def _is_valid_without_marker(self) -> bool:
@@ -141,36 +169,49 @@ class DirectoryStore:
         self, name: str, start: int = 0, end: int | None = None, etag: str | None = None
     ) -> ObjectStream | None:
         """Start reading a byte range. Return None only if the object is missing and the volume is mounted."""
-        part = await (await self._get_backend()).open(name, start, end, etag)
-        if part is None:
-            await self._check_mounted()
+        with _explain_permissions(self._path):
+            part = await (await self._get_backend()).open(name, start, end, etag)
+            if part is None:
+                await self._check_mounted()
         return part
 
     async def size(self, name: str) -> int | None:
         """Return an object's size in bytes, or None if it is missing and the volume is mounted."""
-        size = await (await self._get_backend()).size(name)
-        if size is None:
-            await self._check_mounted()
+        with _explain_permissions(self._path):
+            size = await (await self._get_backend()).size(name)
+            if size is None:
+                await self._check_mounted()
         return size
 
     async def put(self, name: str, data: Buffer) -> None:
-        """Check that the volume is mounted and write an object."""
-        await self._check_mounted()
-        await (await self._get_backend()).put(name, data)
+        """Check that the volume is mounted and write an object, for which other users get no permission."""
+        with _explain_permissions(self._path):
+            await self._check_mounted()
+            try:
+                await self._writer.write(self._root, name, data)
+            except PermissionError:
+                raise
+            except OSError as error:
+                action = f"cannot write {self._path / name}"
+                diagnosis = diagnose_file_error(error.errno, error.strerror or str(error), action)
+                raise ObjectStoreError(diagnosis.message) from None
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects, then check that the volume is mounted."""
-        await (await self._get_backend()).delete(names)
-        await self._check_mounted()
+        with _explain_permissions(self._path):
+            await (await self._get_backend()).delete(names)
+            await self._check_mounted()
 
     async def list(self, prefix: str) -> AsyncIterator[ListedObject]:
         """Yield each object under `prefix`, then check that the volume is mounted."""
-        async for entry in (await self._get_backend()).list(prefix):
-            yield entry
-        await self._check_mounted()
+        with _explain_permissions(self._path):
+            async for entry in (await self._get_backend()).list(prefix):
+                yield entry
+            await self._check_mounted()
 
     async def list_folders(self, prefix: str) -> Sequence[str]:
         """Return the folders directly under `prefix`, including empty ones, if the volume is mounted."""
-        folders = await (await self._get_backend()).list_folders(prefix)
-        await self._check_mounted()
+        with _explain_permissions(self._path):
+            folders = await (await self._get_backend()).list_folders(prefix)
+            await self._check_mounted()
         return folders

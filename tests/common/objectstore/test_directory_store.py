@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import stat
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
+from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
 from edgecache.common.objectstore import directory_store as module
-from edgecache.common.objectstore.base import ObjectStore, ObjectStoreError
+from edgecache.common.objectstore.base import DIRECTORY_CALLS_MAX, FileAccessDenied, ObjectStore, ObjectStoreError
 from edgecache.common.objectstore.download import download
 from edgecache.common.objectstore.factory import open_object_store
 from edgecache.common.objectstore.names import MARKER
@@ -147,14 +156,8 @@ async def test_read_only_directory_serves_reads(
 ) -> None:
     (nas / "packs").mkdir()
     (nas / "packs" / "a").write_bytes(b"features")
-    open_file = Path.open
-
-    def deny_create(self: Path, mode: str = "r", *more: Any, **options: Any) -> Any:
-        if "x" in mode:
-            raise PermissionError(13, "Permission denied")
-        return open_file(self, mode, *more, **options)
-
-    monkeypatch.setattr(Path, "open", deny_create)  # File permissions would not stop root.
+    # File permissions would not stop root.
+    monkeypatch.setattr(module, "create_file", Mock(side_effect=PermissionError(13, "Permission denied")))
     objects = open_store(nas)
     assert await read(objects, "packs/a") == b"features"
     assert await objects.size("packs/b") is None
@@ -174,3 +177,136 @@ def test_directory_is_created_unless_volume_is_unmounted(nas: Path) -> None:
     open_object_store(f"file://{nas}/library/of/photos", create=True)
     assert (nas / "library" / "of" / "photos" / MARKER).exists()
     open_object_store(f"file://{nas}/photos", create=True)
+
+
+@contextmanager
+def umask(mask: int) -> Iterator[None]:
+    previous = os.umask(mask)
+    try:
+        yield
+    finally:
+        assert os.umask(previous) == mask
+
+
+@contextmanager
+def account(user: int, group: int) -> Iterator[None]:
+    """Act as another user, on all threads."""
+    groups = os.getgroups()
+    os.setgroups([])
+    os.setegid(group)
+    os.seteuid(user)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(0)
+        os.setgroups(groups)
+
+
+@pytest.fixture
+def share() -> Iterator[Path]:
+    """A directory of user 20001 that others can reach, unlike pytest's."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        pytest.skip("only root can act as other users")
+    with TemporaryDirectory(dir="/tmp") as parent:
+        os.chmod(parent, 0o755)
+        (path := Path(parent, "my share")).mkdir()
+        path.chmod(0o755)
+        os.chown(path, 20001, 20001)
+        yield path
+
+
+@pytest.mark.parametrize("mask", [0, 0o002, 0o007, 0o022, 0o077], ids=oct)
+async def test_other_users_get_no_permission_and_the_group_follows_the_umask(nas: Path, mask: int) -> None:
+    (nas / "photos").mkdir()
+    with umask(mask):
+        objects = open_object_store(f"file://{nas}/new/store", create=True)
+        for data in (b"first", b"second"):
+            await objects.put("features/a/b", data)
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in (nas / "new", *(nas / "new").rglob("*"))}
+    directories = dict.fromkeys(("new", "store", "features", "a"), 0o770 & ~mask)
+    assert modes == directories | dict.fromkeys((MARKER, "b"), 0o660 & ~mask)
+
+
+async def test_accounts_share_a_directory_through_its_group(share: Path) -> None:
+    os.chown(share, 0, 7440)
+    os.chmod(share, 0o2775)
+    with umask(0o007):
+        await open_store(share).put("features/a/b", b"root's")  # Only the setgid bit gives this the group.
+        with account(20002, 7440):
+            objects = open_store(share)
+            assert await read(objects, "features/a/b") == b"root's"
+            await objects.put("features/a/b", b"replaced")
+            await objects.put("features/c/d", b"new")
+        with account(20003, 7440):
+            assert await read(objects, "features/a/b") == b"replaced"
+            await objects.delete(["features/c/d"])
+    assert [entry.name async for entry in objects.list("features/")] == ["features/a/b"]
+
+
+async def test_unreadable_store_does_not_look_empty_and_the_remedy_works(share: Path) -> None:
+    async def list_packs() -> list[str]:
+        return [entry.name async for entry in objects.list("packs/a/")]
+
+    with umask(0o022), account(20001, 20001):
+        await open_store(share).put("packs/a/b", b"features")
+    calls = [
+        list_packs,
+        lambda: objects.list_folders("packs/"),
+        lambda: objects.size("packs/a/b"),
+        lambda: read(objects, "packs/a/b"),
+        lambda: objects.delete(["packs/a/c"]),
+        lambda: objects.put("packs/a/c", b"more"),
+    ]
+    with account(20002, 20002):
+        objects = open_store(share)
+        for call in calls:
+            with pytest.raises(FileAccessDenied, match=r"user 20002 lacks permission.*sudo chgrp") as denial:
+                await call()
+    remedy = str(denial.value).partition("run: ")[2].replace("sudo ", "")
+    await asyncio.to_thread(subprocess.run, remedy, shell=True, check=True)
+    with account(20002, 20002):
+        for call in calls:
+            await call()
+        assert sorted(await list_packs()) == ["packs/a/b", "packs/a/c"]
+
+
+@pytest.mark.parametrize(("closed", "message"), [(".", "lacks permission.*sudo chgrp"), ("..", "may not enter")])
+async def test_directory_that_cannot_be_entered_is_explained(share: Path, closed: str, message: str) -> None:
+    open_store(share)
+    (share / closed).chmod(0o750)
+    with account(20002, 20002):
+        with pytest.raises(InvalidValue, match=message):
+            open_store(share)
+        with pytest.raises(FileAccessDenied, match=message):
+            await open_store(share, was_used=True).size("features/a/b")
+
+
+async def test_hung_writes_are_bounded_and_stay_invisible(nas: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    objects = open_store(nas)
+    hung, has_recovered = threading.Semaphore(0), threading.Event()
+
+    def hang(source: Path, target: Path) -> None:
+        hung.release()
+        has_recovered.wait(10)
+        os.replace(source, target)
+
+    monkeypatch.setattr(Path, "replace", hang)
+    for count in range(DIRECTORY_CALLS_MAX):
+        put = asyncio.create_task(objects.put(f"features/a/{count}", b"features"))
+        assert await asyncio.to_thread(hung.acquire, timeout=10)
+        put.cancel()
+    put = asyncio.create_task(objects.put("features/a/last", b"features"))
+    await asyncio.wait([put], timeout=0.05)
+    assert not hung.acquire(blocking=False)
+    assert [entry async for entry in objects.list("features/")] == []
+    has_recovered.set()
+    await put
+    assert await read(objects, "features/a/last") == b"features"
+
+
+async def test_failed_write_leaves_no_file(nas: Path) -> None:
+    (nas / "features" / "a" / "b").mkdir(parents=True)
+    with pytest.raises(ObjectStoreError, match=r"^Is a directory: .*/features/a"):
+        await open_store(nas).put("features/a", b"features")
+    assert [path.name for path in (nas / "features").iterdir()] == ["a"]

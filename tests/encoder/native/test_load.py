@@ -71,6 +71,16 @@ def test_damaged_file_is_packed_again(open_tower, cache, caplog, damage, message
     assert path.read_bytes() == content
 
 
+def test_other_users_cannot_read_the_packed_weights(open_tower, cache):
+    previous = os.umask(0o002)
+    try:
+        open_tower()
+    finally:
+        os.umask(previous)
+    (path,) = cache.glob("*.vit")
+    assert path.stat().st_mode & 0o777 == 0o660
+
+
 def test_full_disk_keeps_the_weights_in_memory(open_tower, cache, caplog, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))

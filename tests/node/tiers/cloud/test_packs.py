@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from edgecache.common.objectstore import names
+from edgecache.common.objectstore.base import FileAccessDenied, ObjectStoreError
 from edgecache.common.objectstore.pack_table import ROW
 from edgecache.node.tiers.cloud import packs
 from edgecache.node.tiers.cloud.cloud_tier import CloudTier
@@ -201,3 +204,17 @@ async def test_rebuilt_library_has_the_entries_that_were_deleted_from_a_cleared_
         await packed(objects, entry, payload(2))
         await asyncio.sleep(REFRESH_S + 1)
         assert [await site.get(entry.key.packed) for site in (tier, other)] == [entry.data] * 2
+
+
+@in_virtual_time
+async def test_library_behind_file_modes_is_reported_until_it_can_be_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cloud() as (tier, objects):
+        await packed(objects, entry := payload(0))
+        with monkeypatch.context() as patch:
+            patch.setattr(objects, "list", Mock(side_effect=FileAccessDenied("run chgrp")))
+            with suppress(ObjectStoreError):
+                assert await tier.get(entry.key.packed) is None
+            await asyncio.sleep(RETRY_S)  # Other reads work, so the circuit breaker does not stay open.
+            assert tier.counters()["libraries_unreadable"] == "run chgrp"
+        assert await tier.get(entry.key.packed) == entry.data
+        assert tier.counters()["libraries_unreadable"] == ""
