@@ -24,6 +24,8 @@ class Link:
     """One for each request, such as "drop N" or "stall N" after N bytes. See `send_weights` for the others."""
     starts: list[int] = field(default_factory=list)
     """The first byte of each request."""
+    requests: list[tuple[str, str]] = field(default_factory=list)
+    """The path and the User-Agent of every request, including those for other files."""
     refuse: Callable[[str], tuple[int, dict[str, str]] | None] = lambda kind: None
     """Given "revision", "tree" or "resolve", returns the status and headers with which to refuse any such request."""
 
@@ -39,6 +41,7 @@ def serving(root: Path, link: Link | None = None) -> Iterator[str]:
         disable_nagle_algorithm = True  # Otherwise, a body waits 40 ms for the acknowledgment of its headers.
 
         def do_GET(self) -> None:
+            link.requests.append((self.path, self.headers.get("User-Agent", "")))
             path = [unquote(part) for part in urlsplit(self.path).path.strip("/").split("/")]
             is_api = path[:2] == ["api", "models"]
             org, name, kind, revision, *file = [*(path[2:] if is_api else path), "", "", "", ""]
