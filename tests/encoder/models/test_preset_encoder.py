@@ -1,5 +1,6 @@
 """Tests for pooling and benchmarking a preset, with a small model in its place."""
 
+import itertools
 import json
 import subprocess
 import sys
@@ -10,7 +11,10 @@ import pytest
 from edgecache.encoder.load import load
 from edgecache.encoder.models import preset_encoder
 from edgecache.encoder.presets import PRESETS
+from edgecache.encoder.workbench import preset_bench
 from edgecache.encoder.workbench.cli import main
+
+from tests.spies import isolate
 
 from .helpers import photograph, saved
 
@@ -24,11 +28,15 @@ def _small_preset(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
 
 
-def test_result_can_be_passed_to_the_simulator(tmp_path, capsys):
+@pytest.mark.parametrize(("stage_ms", "printed"), [(0.2, "0.4"), (6.2, "12")])
+def test_result_can_be_passed_to_the_simulator(stage_ms, printed, tmp_path, capsys, monkeypatch):
+    isolate(monkeypatch, preset_bench, "time").perf_counter = itertools.count(step=stage_ms / 1000).__next__
     assert main(["bench", "--encoder", "dinov2-small", "--count", "5", "--json", str(tmp_path / "out.json")]) == 0
     result = json.loads((tmp_path / "out.json").read_text())
     assert (result["images"], result["runtime"]) == (5, load("dinov2-small").runtime)
-    assert f"--encode-ms {result['encode_ms']:.0f} " in capsys.readouterr().out
+    times_ms = [result["prepare_ms"], result["forward_ms"], result["encode_ms"]]
+    assert times_ms == pytest.approx([stage_ms, stage_ms, 2 * stage_ms])
+    assert f"pass --encode-ms {printed} --model dinov2-small to edgecache-sim" in capsys.readouterr().out
 
 
 @pytest.mark.slow
