@@ -40,10 +40,11 @@ def film(
     served: Any = {"format": "flv", "options": {"timeout": str(waits_s)}} if waits_s else {}
     with av.open(str(path), "w", **served) as container:
         stream = container.add_stream(codec, rate=fps, options=options)
-        stream.pix_fmt = pixels
+        encoder = stream.codec_context
+        encoder.pix_fmt = pixels
         for number, scene in zip(times or range(10**6), scenes, strict=False):
-            if not stream.codec_context.is_open:
-                stream.height, stream.width = scene.shape[:2]
+            if not encoder.is_open:
+                encoder.height, encoder.width = scene.shape[:2]
             frame = av.VideoFrame.from_ndarray(np.ascontiguousarray(scene), "rgb24")
             frame.pts, frame.time_base = number, Fraction(1, fps)
             container.mux(stream.encode(frame))
