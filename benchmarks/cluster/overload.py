@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import aiohttp
 import edgecache
+from edgecache.client.environment import load_cluster_keys
 
 from tests.system.lan import Lan
 from tests.system.scenarios.devices import ROOT, Site
@@ -75,6 +76,7 @@ async def run_on_device(caller, kilobytes, *settings):
     padded = PHOTOGRAPH + os.urandom(max(0, 1000 * kilobytes - len(PHOTOGRAPH)))
     stack = AsyncExitStack()
     clients = {}
+    headers = {"Authorization": f"Bearer {load_cluster_keys()[0].token}"}
 
     async def send_with_client(camera, timeout_s):
         if camera not in clients:
@@ -91,7 +93,7 @@ async def run_on_device(caller, kilobytes, *settings):
         try:
             async with (
                 aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(timeout_s)) as session,
-                session.post(f"{URL}/v1/features", data=padded + os.urandom(16)) as response,
+                session.post(f"{URL}/v1/features", data=padded + os.urandom(16), headers=headers) as response,
             ):
                 await response.read()
                 return response.status == 200

@@ -33,9 +33,12 @@ assert not any(isinstance(result, Exception) for result in results)
 """
 EMBEDDINGS = """
 import base64, json, pathlib, sys, urllib.request
+from edgecache.client.environment import load_cluster_keys
 files = [base64.b64encode(path.read_bytes()).decode() for path in pathlib.Path(sys.argv[1]).iterdir()]
 body = json.dumps({"input": [f"data:image/jpeg;base64,{file}" for file in files]}).encode()
-assert len(json.load(urllib.request.urlopen("http://127.0.0.1:7440/v1/embeddings", body))["data"]) == len(files)
+headers = {"Authorization": f"Bearer {load_cluster_keys()[0].token}"}
+request = urllib.request.Request("http://127.0.0.1:7440/v1/embeddings", body, headers)
+assert len(json.load(urllib.request.urlopen(request))["data"]) == len(files)
 """
 JOBS = {"encode_many": "python many.py", "/v1/embeddings": "python embeddings.py"}
 

@@ -29,6 +29,7 @@ from dataclasses import astuple, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from edgecache.common.network.cluster_key import read_keys
 from PIL import Image
 
 _T = TypeVar("_T")
@@ -123,6 +124,7 @@ class Lab:
                 self._add_device(device)
             self._start_air()
             self.run(1, "edgecache", "key", "new", "cluster.key")
+            self._authorization = {"Authorization": f"Bearer {read_keys(self.directory / 'cluster.key')[0].token}"}
         except BaseException:
             self._cleanup.close()
             raise
@@ -270,7 +272,7 @@ class Lab:
         self, device: int, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None
     ) -> Future[Response]:
         """Send a request to the node of `device`, from that device."""
-        return self.submit(device, _request, method, path, body, headers or {})
+        return self.submit(device, _request, method, path, body, {**self._authorization, **(headers or {})})
 
     def encode(self, device: int, image: bytes) -> Response:
         return self.request(device, "POST", "/v1/features", image, {"Content-Type": "image/jpeg"}).result()
