@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
+from ....common.users import find_user
 from ....protocol.errors import InvalidValue
 
 _log = logging.getLogger(__name__)
@@ -71,6 +73,11 @@ def _load_context(certificate: Path, key: Path) -> ssl.SSLContext:
             if path.exists() and not path.is_file():  # Opening a FIFO would block forever.
                 raise InvalidValue(f"{flag} {path}: not a regular file")
             path.open("rb").close()
+        except PermissionError:
+            user = find_user(os.geteuid()).name
+            raise InvalidValue(
+                f"{flag} {path}: user {user} may not read it; copy it with sudo install -m 600 -o {user} FILE COPY"
+            ) from None
         except OSError as error:
             raise InvalidValue(f"{flag} {path}: {error.strerror}") from None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
