@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, cast
 
@@ -17,6 +18,7 @@ from .http_resolver import HttpResolver
 
 if TYPE_CHECKING:
     import socket
+    from collections.abc import Callable
 
     from aiohttp.client_proto import ResponseHandler
     from aiohttp.tracing import Trace
@@ -34,30 +36,49 @@ class NodeConnector(aiohttp.TCPConnector):
     Each connection is checked once it is open, because anyone can take a port while its node restarts.
     """
 
-    def __init__(self, *, has_credentials: bool, has_chosen_node: bool) -> None:
-        """Without credentials, a caller that `has_chosen_node` may connect to any user's node."""
+    def __init__(self, *, has_credentials: bool, has_chosen_node: bool, on_handshake: Callable[[float], None]) -> None:
+        """Without credentials, a caller that `has_chosen_node` may connect to any user's node.
+
+        `on_handshake` receives the seconds that TLS has added to a connection.
+        """
         # Waiting for a pool slot would look like a slow node.
         super().__init__(limit=0, resolver=HttpResolver(), use_dns_cache=False)
         self._has_credentials = has_credentials
         self._has_chosen_node = has_chosen_node
+        self._on_handshake = on_handshake
 
     async def _create_connection(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> ResponseHandler:
+        now = asyncio.get_running_loop().time
+        started_at = now()
         tcp = await super()._create_connection(req, traces, timeout)
         if req.is_ssl():
+            self._on_handshake((now() - started_at) / 2)  # TCP and TLS 1.3 take one round trip each.
             return tcp
         with ExitStack() as unused:
             unused.callback(tcp.close)
             connection = _get_socket(tcp)
             address: Address = connection.getpeername()[:2]
-            if is_loopback(address[0]):
-                server = socket_owners.find_server(connection)
-                self._check_user(server, address)
-                if not self._has_credentials and (unix := await self._connect_unix(address, server)) is not None:
-                    return unix
+            if is_loopback(address[0]) and (unix := await self._check_local(connection, address)) is not None:
+                return unix
             unused.pop_all()
         return tcp
+
+    async def _check_local(self, connection: socket.socket, address: Address) -> ResponseHandler | None:
+        """Raise `UntrustedServer` unless `connection` may be used, and return the Unix socket if that replaces it."""
+        if not local.HAS_ABSTRACT_SOCKETS:  # Only Linux identifies users.
+            return None
+        server = socket_owners.find_server(connection)
+        self._check_user(server, address)
+        unix = await self._connect_unix(address, server)
+        # A node without that socket serves everyone, so it would also accept a request that a sandbox sends by mistake.
+        if unix is None and not self._has_chosen_node and (server is None or local.is_overflow_user(server)):
+            raise UntrustedServer(_explain_avoidance("this program cannot tell whose it is", address))
+        if unix is not None and self._has_credentials:
+            unix.close()
+            return None
+        return unix
 
     async def _connect_unix(self, address: Address, server: int | None) -> ResponseHandler | None:
         """Connect to the Unix socket on which the node at `address` serves its admitted users without a token.
@@ -65,15 +86,14 @@ class NodeConnector(aiohttp.TCPConnector):
         Returns None if there is none, as for a proxy. Anyone can bind its name, so it must belong to the same user as
         the port. That user is `server`, unless the system cannot tell.
         """
-        if local.HAS_ABSTRACT_SOCKETS:
-            with suppress(OSError), ExitStack() as unused:
-                unix = await local.connect_unix(self._factory, local.http_socket_name(address))
-                unused.callback(unix.close)
-                listener, _ = local.peer_credentials(_get_socket(unix))
-                if server in (None, listener):
-                    self._check_user(listener, address)
-                    unused.pop_all()
-                    return unix
+        with suppress(OSError), ExitStack() as unused:
+            unix = await local.connect_unix(self._factory, local.http_socket_name(address))
+            unused.callback(unix.close)
+            listener, _ = local.peer_credentials(_get_socket(unix))
+            if server in (None, listener):
+                self._check_user(listener, address)
+                unused.pop_all()
+                return unix
         return None
 
     def _check_user(self, server: int | None, address: Address) -> None:
@@ -85,7 +105,7 @@ class NodeConnector(aiohttp.TCPConnector):
                 "this cluster key, and print an earlier token again with edgecache key token FILE"
             )
         if neighbor and not self._has_chosen_node:
-            raise UntrustedServer(explain_neighbor(neighbor, f"http://{format_address(address)}"))
+            raise UntrustedServer(_explain_avoidance(f"it belongs to user {neighbor}", address))
 
 
 def find_neighbor(url: str) -> str:
@@ -94,9 +114,8 @@ def find_neighbor(url: str) -> str:
     return name_neighbor(socket_owners.find_listener((parsed.host or "", parsed.port or 0)))
 
 
-def explain_neighbor(user: str, url: str) -> str:
-    """Return why a client without a URL does not use the node of `user` at `url`."""
-    return f"it belongs to user {user}; to use it anyway, set {environment.URL}={url}"
+def _explain_avoidance(reason: str, address: Address) -> str:
+    return f"{reason}; to use it anyway, set {environment.URL}=http://{format_address(address)}"
 
 
 def _get_socket(protocol: ResponseHandler) -> socket.socket:

@@ -12,6 +12,7 @@ from yarl import URL
 
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError
+from .connector import UntrustedServer
 
 if TYPE_CHECKING:
     from .http_sender import HttpResponse, HttpSender
@@ -30,6 +31,8 @@ class NodeQueries:
     """Sends the requests that discovery, health checks and membership need."""
 
     def __init__(self, sender: HttpSender, nodes: NodeSelector) -> None:
+        self.distrust = ""
+        """Why the last probe was not sent to the server that it found, or an empty string."""
         self._sender = sender
         self._nodes = nodes
 
@@ -44,8 +47,9 @@ class NodeQueries:
     async def probe(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool | None:
         """Return whether a live node responds to /healthz at `url`, or None after a timeout."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
+        deadline = loop.time() + timeout_s + self._sender.handshake_s
         target = URL(f"{url}/healthz")
+        self.distrust = ""
         try:
             response = await self._sender.send(
                 "GET", target, {}, None, timeout_s, _HEALTH_BYTES_MAX, waits_to_connect=True
@@ -55,6 +59,9 @@ class NodeQueries:
             if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
                 return await self.probe(url, min(self._sender.connect_timeout_s, timeout_s), is_retry=True)
             return None
+        except UntrustedServer as error:
+            self.distrust = str(error)
+            return False
         except (aiohttp.ClientError, OSError, CorruptPayload, LookupError, TypeError):
             return False
 

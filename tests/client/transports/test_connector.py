@@ -35,7 +35,8 @@ async def server(monkeypatch):
     runner = web.ServerRunner(web.Server(respond))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
-    await web.UnixSite(runner, local.http_socket_name(runner.addresses[0])).start()
+    server.unix_site = web.UnixSite(runner, local.http_socket_name(runner.addresses[0]))
+    await server.unix_site.start()
     server.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
     monkeypatch.setattr(http, "DEFAULT_URL", server.url)
     monkeypatch.setattr(socket_owners, "find_listener", lambda address: server.tcp_user)
@@ -75,6 +76,21 @@ async def test_neighbor_gets_requests_only_if_the_url_was_chosen(server, has_net
     async with Client(server.url) as cache:
         await ask(cache)
     assert server.arrivals == {"unix"}
+
+
+@pytest.mark.parametrize("user", [None, 65534], ids=["no netlink", "user namespace"])
+async def test_sandbox_avoids_an_unidentified_node_that_serves_everyone(server, user):
+    server.tcp_user, server.unix_user = user, user or OWN
+    async with Client() as cache:
+        await ask(cache)
+    assert server.arrivals == {"unix"}
+    await server.unix_site.stop()
+    async with Client() as cache:
+        with pytest.raises(NoNodeAnswers, match="cannot tell whose it is"):
+            await ask(cache)
+    assert server.arrivals == {"unix"}
+    async with Client(server.url) as cache:
+        await ask(cache)
 
 
 async def test_neighbor_never_gets_a_token_in_clear_text(server):
