@@ -66,6 +66,10 @@ class Deadline:
         """Return how long a peer that is queried now may stay silent."""
         if self._wait_s is None:
             return FETCH_TIMEOUT_S
+        return self.remaining_silence_s()
+
+    def remaining_silence_s(self) -> float:
+        """Return how long a peer that is queried now may stay silent without prolonging the lookup's wait."""
         remaining_s = self._retry_until - self._now() if self.is_patient else self._timeout_s
         return min(FETCH_TIMEOUT_S, max(SILENCE_MIN_S, remaining_s))
 

@@ -91,3 +91,16 @@ async def test_unused_lease_is_released(node: LocalNode) -> None:
     with pytest.raises(RuntimeError, match="the encoder failed"):
         await node.lookup.find_and_count(KEY, IMAGE)
     assert not node.leases.is_leased(KEY.packed)
+
+
+@in_virtual_time
+async def test_cloud_hit_does_not_wait_for_a_replica_that_is_known_to_be_unresponsive() -> None:
+    async with LocalCluster() as cluster:
+        node, replicas, _ = await start_six(cluster, cloud=(cloud := FakeTier()))
+        cloud.entries[KEY.packed] = bytes(PAYLOAD.data)
+        hung = replicas[0]
+        cluster.network.freeze(hung.host)
+        assert await node.roster.connections.ping(hung.id, 0.5) is None
+        async with aio.timeout(0.1):
+            assert (await node.lookup.find_and_count(KEY)).source is Source.CLOUD
+        cluster.network.thaw(hung.host)

@@ -13,6 +13,7 @@ from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.peers.cost_model import FETCH_SAMPLES_MIN
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.protocol import payload as payloads
+from edgecache.protocol.features import Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.links import LINKS, parse_link
@@ -246,3 +247,51 @@ async def test_fetch_from_the_only_holder_counts_toward_its_backlog():
         assert reader.peer_selector.backlog_s(holder.id) > 0
         assert await read is not None
         assert reader.peer_selector.backlog_s(holder.id) == 0
+
+
+@asynccontextmanager
+async def start_busy_holder(role):
+    """Yield a reader, a holder whose ping has timed out behind its transfers, and three keys that need its response.
+
+    Only the holder has the first two, and nobody has the last. It is a "replica" of the first two, or a "bystander".
+    """
+    links = [LINKS["lan"], parse_link("lan:mbit=0.16"), LINKS["lan"], LINKS["lan"]]
+    async with Cluster(4, link=links.__getitem__, memory_bytes=64 << 20) as cluster:
+        reader, holder, *_ = cluster.nodes
+        keys = [FeatureKey(bytes([number]) * 32, EncoderIdentity.declared("mine", "1")) for number in range(256)]
+        roles = {"replica": [], "bystander": []}
+        for key in keys:
+            replicas = reader.ring().replicas_of(key.packed)
+            if reader.id not in replicas:
+                roles["replica" if holder.id in replicas else "bystander"].append(key)
+        large, absent = roles["replica"][-2:]
+        wanted = roles[role][:2]
+        for key in wanted:
+            holder.store.put(payloads.encode(np.ones((1, 8), np.float32), key))
+        await asyncio.sleep(5)  # The key lists have arrived, but no repair has started.
+        holder.store.put(payloads.encode(np.random.default_rng(0).standard_normal((200, 1000), np.float32), large))
+        transfer = asyncio.ensure_future(reader.peer_selector.get(holder.id, large.packed, 2))
+        await asyncio.sleep(0.5)
+        assert await reader.roster.connections.ping(holder.id, 1.0) is None
+        assert not reader.peer_selector.is_available(holder.id)
+        yield reader, holder, [*wanted, absent]
+        transfer.cancel()
+
+
+@pytest.mark.parametrize("role", ["replica", "bystander"])
+@pytest.mark.parametrize("call", ["find", "find_many", "locate", "miss"])
+@in_virtual_time
+async def test_holder_that_is_busy_sending_is_asked_before_a_lookup_gives_up(role, call):
+    async with start_busy_holder(role) as (reader, holder, (first, second, absent)):
+        lookup = reader.lookup
+        options = lookup.options(FeatureQuery(), None)
+        if call == "find":
+            assert (await lookup.find(first, options)).node == holder.name
+        elif call == "find_many":
+            found = {}
+            await lookup.find_many([first, second, absent], options, found)
+            assert set(found) == {first, second}
+        elif call == "locate":
+            assert await lookup.locate(first, options) == (Source.PEER, holder.name)
+        else:
+            assert await lookup.find(absent, options) is None
