@@ -6,6 +6,7 @@ An address is just a hint, and the peer must authenticate again. The book also r
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -51,6 +52,25 @@ class _File(msgspec.Struct, frozen=True):
     peers: list[SavedPeer]
 
 
+class _UncheckedFile(msgspec.Struct, frozen=True):
+    peers: list[dict[str, Any]]
+
+
+def _decode_peers(content: bytes) -> list[SavedPeer]:
+    """Parse the `peers.json` of any release.
+
+    Releases up to 0.10.0 did not save `is_recopied`, and never withdrew a verdict of `REPLICATED`. Withdrawing it now
+    would leave the member away for good, because no node still has the key list that could restore the verdict.
+    """
+    peers = []
+    for fields in msgspec.json.decode(content, type=_UncheckedFile).peers:
+        peer = msgspec.convert(fields, SavedPeer)
+        if "is_recopied" not in fields and peer.presence is Presence.REPLICATED and peer.list_version:
+            peer = msgspec.structs.replace(peer, is_recopied=True)
+        peers.append(peer)
+    return peers
+
+
 class AddressBook:
     """The `PEERS_MAX` most recently seen peers. If `path` is None, they are kept only in memory."""
 
@@ -62,10 +82,9 @@ class AddressBook:
         self._files = SmallFileWriter("peers")
         if path is None:
             return
-        if (stored := load_small_file(path, FILE_BYTES_MAX, msgspec.json.Decoder(_File).decode)) is not None:
-            for peer in stored.peers:
-                self.add(peer)
-            self._is_dirty = False
+        for peer in load_small_file(path, FILE_BYTES_MAX, _decode_peers) or ():
+            self.add(peer)
+        self._is_dirty = False
 
     def peers(self) -> list[SavedPeer]:
         """Return all peers, most recently seen first."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 from pathlib import Path
 
 import pytest
 from edgecache.common import files
 from edgecache.common.discovery import address_book
 from edgecache.common.discovery.address_book import PEERS_MAX, AddressBook, SavedPeer
+from edgecache.protocol.messages import Presence
 
 
 def peer(number: int, host: str = "10.0.0.1") -> SavedPeer:
@@ -22,6 +24,27 @@ async def test_peers_survive_restart_most_recent_first(tmp_path: Path) -> None:
         book.add(peer(number))
     assert await book.save()
     assert AddressBook(tmp_path / "peers.json").peers() == [peer(1), peer(2)]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "is_recopied"),
+    [
+        pytest.param({"presence": Presence.REPLICATED, "list_version": 7}, True, id="replicated under 0.10.0"),
+        pytest.param({"presence": Presence.AWAY, "list_version": 7}, False, id="away under 0.10.0"),
+        pytest.param({"presence": Presence.REPLICATED, "list_version": 0}, False, id="temporary ID"),
+        pytest.param({"presence": Presence.REPLICATED, "list_version": 7, "is_recopied": False}, False, id="0.11.0"),
+    ],
+)
+async def test_only_a_replicated_peer_from_before_0_11_counts_as_recopied(
+    tmp_path: Path, verdict: dict[str, int], is_recopied: bool
+) -> None:
+    path = tmp_path / "peers.json"
+    saved = {"id": "d4", "name": "d4", "address": ["10.0.0.4", 7441], "boot": "1", **verdict}
+    path.write_text(json.dumps({"peers": [saved]}))
+    book = AddressBook(path)
+    book.add(peer(1))
+    assert await book.save()
+    assert book.get("d4").is_recopied == AddressBook(path).get("d4").is_recopied == is_recopied
 
 
 def test_moved_peer_is_saved_with_new_address(tmp_path: Path) -> None:
