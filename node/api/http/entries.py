@@ -74,7 +74,7 @@ class EntriesApi:
         lister, stamp = self._node.lister, self._node.writes.clock()
         async with deadline(query):
             encoders = await self._select_encoders(query, is_first_page="cursor" not in given)
-            vanished = self._node.roster.known.list_vanished()
+            vanished = self._node.roster.known.list_vanished(self._node.reachability.running_names())
             bytes_max, exported = (PAGE_BYTES_MAX, stamp) if has_payloads else (math.inf, 0)
             page = await lister.list_page(encoders, cursor, limit, where, bytes_max, added_since, exported, prefixes)
         if not has_payloads:

@@ -404,6 +404,16 @@ async def test_member_that_vanished_is_named_but_fails_nothing(run, node, cluste
     assert await run("ls") == before[0]
 
 
+async def test_ls_tells_a_reflashed_device_from_its_old_id(run, node, cluster, cache):
+    old = await cluster.start("old", encoder=None, cluster="other")
+    absence = messages.Absence(old.id, old.boot, node.name, *old.peer_address, 0, messages.Presence.REPLICATED, 1)
+    node.roster.known.merge([absence])
+    status, _, notice = await run("ls", "-q")
+    assert (status, f"{node.name} (old ID {old.id[:8]}) has stopped responding" in notice) == (0, True)
+    assert (await run(*shlex.split(notice.rpartition("edgecache ")[2])))[0] == 0
+    assert (await run("ls", "-q"))[2] == ""
+
+
 async def test_status_counts_the_entries_with_a_single_copy(run, node, cache):
     assert "replicas  2 per entry" in (await run("status"))[1]
     for key in [key for key in node.store.keys() if format_digest(key[:32]) in DIGESTS[4:7]]:  # noqa: SIM118
