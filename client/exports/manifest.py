@@ -59,7 +59,7 @@ class Manifest(Struct, frozen=True):
     warning: str = ""
     """Why the export may lack entries."""
     filters: dict[str, str] | None = None
-    """The options that selected the entries, by name. Release bf5bd3b did not record them."""
+    """The options that selected the entries, by name. Release 0.11.0 needs them to protect the export."""
 
     @property
     def entries(self) -> int:

@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 LOG_INTERVAL_S = 30.0
 
 _FILTERS = "encoder", "version", "camera", "since", "until", "added_since"
+_BACKUP_REMEDY = (
+    "To back them up, stop each node, copy its data directory and start it again. The directory is --data-dir, "
+    "/var/lib/edgecache for the service, or else ~/.local/share/edgecache."
+)
 _SKIPPED = {
     "present": "already cached",
     "deleted": "deleted or overwritten in this cluster (--overwrite stores them)",
@@ -84,12 +88,12 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
                 pooling=arguments.pooling,
                 path_of=format_exported_path,
                 allow_partial=arguments.partial,
-                may_shrink=arguments.replace,
+                replace=arguments.replace,
                 progress=lambda done: bar.update(listing.progress, _count_entries(done.entries)),
             )
         except IncompleteExport:
             bar.close()
-            _report_omissions(listing, "exported")
+            _report_omissions(listing, "exported", _BACKUP_REMEDY)
             raise
     if arguments.json:
         totals = {"entries": summary.entries, "size_bytes": summary.size_bytes, "unlisted": listing.unlisted}
@@ -97,7 +101,7 @@ async def export(cache: Client, arguments: argparse.Namespace) -> int:
         echo(json.dumps({"path": str(path), **totals, **gaps}))
     else:
         say(escape_controls(f"exported {_count_entries(summary.entries)} to {path}"))
-    _report_omissions(listing, "exported")
+    _report_omissions(listing, "exported", _BACKUP_REMEDY)
     return report_incomplete(listing.warning, allow_partial=arguments.partial)
 
 
@@ -197,13 +201,14 @@ def _format_page(entries: list[Entry], *, shows_file_times: bool) -> list[str]:
     )
 
 
-def _report_omissions(listing: Listing, verb: str) -> None:
-    """Print what `listing` lacks although it counts as complete."""
+def _report_omissions(listing: Listing, verb: str, remedy: str = "") -> None:
+    """Print what `listing` lacks although it counts as complete. `remedy` concerns the entries with hidden keys."""
     if notice := describe_vanished(listing.vanished - listing.unanswered):
         warn(notice)
     if listing.unlisted:
-        kinds = "namespaces, custom names, texts and entries of the earliest releases"
-        warn(f"{_count_entries(listing.unlisted)} cannot be {verb}: the keys of {kinds} are hidden")
+        kinds = "name: keys, namespaces, texts and entries of the earliest releases"
+        notice = f"{_count_entries(listing.unlisted)} cannot be {verb}, because nodes do not list {kinds}"
+        warn(f"{notice}. {remedy}" if remedy else notice)
 
 
 def _count_entries(count: int) -> str:

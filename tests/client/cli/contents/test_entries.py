@@ -90,7 +90,10 @@ async def test_ls_counts_but_hides_names_and_namespaces(run, node, cache):
     status, output, errors = await run("ls", "-q")
     assert (status, sorted(output.split())) == (0, sorted(DIGESTS))
     assert "2 entries cannot be listed" in errors
-    assert "2 entries cannot be exported" in (await run("export", "backup"))[2]
+    status, output, errors = await run("export", "backup")
+    assert (status, output) == (0, "exported 12 entries to backup\n")
+    assert "2 entries cannot be exported, because nodes do not list name: keys, namespaces" in errors
+    assert "stop each node, copy its data directory" in errors
 
 
 async def test_entries_select_encoders_in_both_clients(run, node, cache):
@@ -340,8 +343,13 @@ async def test_a_partial_export_replaces_a_larger_one_only_on_request(run, node,
     await cluster.add_dead_peer(node)
     for name in EXPORTS:
         status, _, errors = await run("export", name, "--partial")
-        assert (status, "has 12 entries and this partial export has 11" in errors) == (1, True), name
+        reason = "lacks 1 of its 12 entries" if name == "backup" else "has 12 entries and this partial export has 11"
+        assert (status, reason in errors, "cannot be reached: gone" in errors) == (1, True, True), name
         assert (await run("export", name, "--partial", "--replace"))[0] == 0, name
+
+
+def read_files(directory):
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
 async def test_a_filtered_export_replaces_a_full_one_only_on_request(run, cache, tmp_path):
@@ -349,19 +357,57 @@ async def test_a_filtered_export_replaces_a_full_one_only_on_request(run, cache,
     assert (await run("export", "backup"))[0] == 0
     for flag, value in (("--encoder", "yours"), ("--camera", "door"), ("--since", "2020-01-01")):
         copy = shutil.copytree("backup", tmp_path / flag.lstrip("-"))
-        files = set(copy.iterdir())
+        files = read_files(copy)
         status, _, errors = await run("export", copy, flag, value)
-        assert (status, f"narrowed by {flag}" in errors, set(copy.iterdir())) == (1, True, files), flag
+        assert (status, "lacks 12 of its 13 entries" in errors, read_files(copy)) == (1, True, files), flag
         assert (await run("export", copy, flag, value, "--replace"))[0] == 0, flag
 
 
-async def test_an_export_with_the_same_filters_may_shrink(run, cache):
-    assert (await run("export", "backup", "--encoder", "mine", "--added-since", "2d"))[0] == 0
-    await cache.forget(DIGESTS[5])
-    assert (await run("export", "backup", "--encoder", "mine", "--added-since", "1d"))[0] == 0
+async def test_a_larger_export_that_lacks_a_key_keeps_the_backup_and_suggests_a_directory(run, cache, backup):
+    similar = [f"{number:064x}" for number in (0, 1, 256, 2**64, 2**255)]  # They differ in one bit, or end in zeros.
+    await cache.put_many((digest, FEATURES[0]) for digest in similar[:2])
+    await cache.put(DIGESTS[0], FEATURES[1], encoder="yours", version="2")
+    await cache.put(DIGESTS[7], FEATURES[1])
+    assert (await run("export", "backup"))[0] == 0
+    files = read_files(backup.path)
+    for digest in (*similar[:2], DIGESTS[1]):
+        await cache.forget(digest)
+    await cache.put_many((digest, FEATURES[0]) for digest in similar[2:])
+    await cache.put(similar[0], FEATURES[1], encoder="yours", version="2")
+    status, output, errors = await run("export", "backup")
+    assert (status, output, read_files(backup.path)) == (1, "", files)
+    assert "lacks 3 of its 15 entries and the labels of 1 of its entries" in errors
+    (suggestion,) = shlex.split(errors.partition("such as ")[2].partition(", or add --replace")[0])
+    assert (await run("export", suggestion))[0] == 0
+    assert (await run("export", "backup", "--replace"))[:2] == (0, "exported 16 entries to backup\n")
 
 
-async def test_a_manifest_without_filters_is_read_and_protects_its_encoders(run, cache, tmp_path):
+async def test_an_export_that_lacks_only_labels_keeps_the_backup(run, cache, backup):
+    await cache.forget(DIGESTS[0])
+    await cache.put(DIGESTS[0], FEATURES[0])
+    status, _, errors = await run("export", "backup")
+    assert (status, "because this export lacks the labels of 1 of its entries." in errors) == (1, True)
+
+
+@for_each("pattern", [MANIFEST_NAME, "*-00001.pack", "*.labels.pack"])
+async def test_a_backup_whose_keys_cannot_be_read_is_replaced_only_on_request(run, backup, pattern):
+    path = min(backup.path.glob(pattern))
+    path.write_bytes(path.read_bytes()[:-10])
+    files = read_files(backup.path)
+    status, _, errors = await run("export", "backup")
+    assert (status, "cannot be compared" in errors, path.name in errors) == (1, True, True)
+    assert read_files(backup.path) == files
+    assert (await run("export", "backup", "--replace"))[0] == 0
+    assert (await run("import", "backup"))[0] == 0
+
+
+@for_each("name", EXPORTS[1:])
+async def test_a_complete_file_of_vectors_may_shrink(run, cache, name):
+    assert (await run("export", name))[0] == 0
+    assert (await run("export", name, "--camera", "door"))[:2] == (0, f"exported 1 entry to {name}\n")
+
+
+async def test_a_manifest_without_filters_is_read_and_protects_its_entries(run, cache, tmp_path):
     await cache.put(DIGESTS[0], FEATURES[1], encoder="yours", version="2")
     await run("export", "backup")
     path = tmp_path / "backup" / MANIFEST_NAME
@@ -370,6 +416,7 @@ async def test_a_manifest_without_filters_is_read_and_protects_its_encoders(run,
     path.write_text(json.dumps(manifest))
     assert (await run("export", "backup", "--encoder", "yours"))[0] == 1
     assert (await run("import", "backup"))[0] == 0
+    assert (await run("export", "backup"))[0] == 0
 
 
 async def test_the_remedy_for_a_member_that_is_gone_can_be_pasted(run, node, cluster, cache):
