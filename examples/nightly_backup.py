@@ -4,9 +4,9 @@
 
 The node is the one in EDGECACHE_URL, or else the one on this machine. Set EDGECACHE_CLUSTER_KEY if it has a key.
 
-An older backup is deleted only if a newer one reached all of its members and has at least 90% as many entries, so the
-last complete one stays. If the export fails, nothing is deleted. Each backup's nightly.json lists the absent members as
-`unanswered`; they do not change the exit status.
+The last backup from before a member vanished or was wiped stays, because it may have the only copy of that member's
+entries. Eviction alone never keeps one. If the export fails, nothing is deleted. Each backup's nightly.json lists the
+absent members as `unanswered`; they do not change the exit status.
 """
 
 import argparse
@@ -18,16 +18,33 @@ import time
 from pathlib import Path
 from typing import Any
 
-# The output of `edgecache export --json`. Directories without this file are never deleted.
+# The output of `edgecache export --json`, plus `members`. Directories without this file are never deleted.
 SUMMARY_NAME = "nightly.json"
-# The size of a full cache varies a little from night to night. A larger drop may be a wiped or retired device.
+# Eviction leaves a member full, and a restart frees at most the half that was a second copy in memory.
+WIPED_SHARE_MAX = 0.25
+# The script of 0.11.0 did not record members, so only the size of its backups can reveal a wiped device.
 ENTRIES_SHARE_MIN = 0.9
 
 
+def has_kept_storage(before: dict[str, Any], after: dict[str, Any] | None) -> bool:
+    """Return whether a member is still there, and has not restarted with an emptied disk.
+
+    Wiping the whole data directory changes the member's ID. Losing only the features does not.
+    """
+    if after is None:
+        return False
+    expected_bytes = min(before["used_bytes"], after["capacity_bytes"])
+    return after["boot"] == before["boot"] or after["used_bytes"] >= WIPED_SHARE_MAX * expected_bytes
+
+
 def supersedes(newer: dict[str, Any], older: dict[str, Any]) -> bool:
-    """Return whether the `newer` backup reached every member that the `older` one did, and is about as large."""
-    has_members = set(newer["unanswered"]) <= set(older["unanswered"])
-    return has_members and newer["entries"] >= ENTRIES_SHARE_MIN * older["entries"]
+    """Return whether the `newer` backup reached all the storage that the `older` one did."""
+    if not set(newer["unanswered"]) <= set(older["unanswered"]):
+        return False
+    if "members" not in older:
+        return newer["entries"] >= ENTRIES_SHARE_MIN * older["entries"]
+    members = {member["id"]: member for member in newer.get("members", [])}
+    return all(has_kept_storage(member, members.get(member["id"])) for member in older["members"])
 
 
 def prune(latest: Path, keep: int) -> None:
@@ -48,6 +65,14 @@ def prune(latest: Path, keep: int) -> None:
             kept.append(summary)
 
 
+def run_edgecache(*arguments: str | Path) -> dict[str, Any]:
+    """Return the JSON output of a command. If it fails, exit with its status."""
+    command = subprocess.run(["edgecache", *arguments, "--json"], stdout=subprocess.PIPE, check=False)
+    if command.returncode:
+        sys.exit(command.returncode)
+    return json.loads(command.stdout)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="Back up a cluster to a dated directory, and prune earlier backups.")
     parser.add_argument("directory", type=Path)
@@ -55,11 +80,12 @@ def main() -> None:
     arguments = parser.parse_args()
     arguments.directory.mkdir(parents=True, exist_ok=True)
     backup = arguments.directory / time.strftime("%Y-%m-%dT%H%M%SZ", time.gmtime())
-    export = subprocess.run(["edgecache", "export", backup, "--partial", "--json"], stdout=subprocess.PIPE, check=False)
-    if export.returncode:
-        sys.exit(export.returncode)
-    (backup / SUMMARY_NAME).write_bytes(export.stdout)
-    print(f"exported {json.loads(export.stdout)['entries']:,} entries to {backup}")
+    summary = run_edgecache("export", backup, "--partial")
+    # Asking afterward ensures that a backup never claims a member which was lost while it was being written.
+    members = run_edgecache("status")["cluster"]["members"]
+    summary["members"] = [member for member in members if member["state"] == "alive"]
+    (backup / SUMMARY_NAME).write_text(json.dumps(summary))
+    print(f"exported {summary['entries']:,} entries to {backup}")
     prune(backup, arguments.keep)
 
 

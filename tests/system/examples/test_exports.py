@@ -86,20 +86,40 @@ def test_a_new_site_and_qdrant_find_the_same_neighbors(nodes, tmp_path, monkeypa
         assert len(run(old, "sh", "-c", "edgecache ls -q || true").split()) == 6
 
 
-def write_backup(directory, day, entries, absent):
+def write_backup(directory, day, entries, absent, members=None):
+    """Write the summary of a backup. Without `members`, it is one by the script of 0.11.0."""
     (backup := directory / f"2020-01-{day:02}T030000Z").mkdir(parents=True)
-    (backup / "nightly.json").write_text(json.dumps({"entries": entries, "unanswered": absent.split()}))
+    summary = {"entries": entries, "unanswered": absent.split()}
+    if members is not None:
+        summary["members"] = members
+    (backup / "nightly.json").write_text(json.dumps(summary))
     return backup
+
+
+def member(node_id, boot="1", used_bytes=100, capacity_bytes=100):
+    return {"id": node_id, "boot": boot, "used_bytes": used_bytes, "capacity_bytes": capacity_bytes}
+
+
+SERVER, CAMERA = member("server"), member("camera")
+COMPLETE = 100, "", [SERVER, CAMERA]
 
 
 @pytest.mark.parametrize(
     ("nights", "kept"),
     [
-        pytest.param([(100, ""), (97, "")] * 3, [5, 6], id="complete"),
-        pytest.param([(100, "")] * 2 + [(100, "camera")] * 4, [2, 5, 6], id="camera sleeps"),
-        pytest.param([(100, "camera")] * 2 + [(100, "camera server")] * 4, [2, 5, 6], id="server dies too"),
-        pytest.param([(100, "")] * 2 + [(10, "")] * 4, [2, 5, 6], id="server is wiped"),
-        pytest.param([(100, "")] + [(90, "camera")] * 4 + [(100, "")], [5, 6], id="camera wakes"),
+        pytest.param([(100, ""), (97, "")] * 3, [5, 6], id="0.11.0: complete"),
+        pytest.param([(100, "")] * 2 + [(100, "camera")] * 4, [2, 5, 6], id="0.11.0: camera sleeps"),
+        pytest.param([(100, "camera")] * 2 + [(100, "camera server")] * 4, [2, 5, 6], id="0.11.0: server dies too"),
+        pytest.param([(100, "")] * 2 + [(10, "")] * 4, [2, 5, 6], id="0.11.0: server is wiped"),
+        pytest.param([(100, "")] * 2 + [COMPLETE] * 4, [5, 6], id="upgrade"),
+        pytest.param([COMPLETE] + [(90, "camera", [SERVER])] * 4 + [COMPLETE], [5, 6], id="camera wakes"),
+        pytest.param([COMPLETE] * 2 + [(100, "camera", [SERVER, CAMERA])] * 4, [2, 5, 6], id="camera's disk fails"),
+        pytest.param([COMPLETE] * 2 + [(100, "", [SERVER])] * 4, [2, 5, 6], id="camera vanishes"),
+        pytest.param([COMPLETE] * 2 + [(200, "", [SERVER, member("new")])] * 4, [2, 5, 6], id="camera is reflashed"),
+        pytest.param([COMPLETE] * 2 + [(95, "", [SERVER, member("camera", "2", 5)])] * 4, [2, 5, 6], id="emptied"),
+        pytest.param([COMPLETE] * 2 + [(10, "", [SERVER, CAMERA])] * 4, [5, 6], id="larger entries evict many"),
+        pytest.param([COMPLETE] * 2 + [(55, "", [SERVER, member("camera", "2", 9, 10)])] * 4, [5, 6], id="less disk"),
+        pytest.param([(100, "", [SERVER])] * 2 + [COMPLETE] * 4, [5, 6], id="camera joins"),
     ],
 )
 def test_nightly_job_keeps_the_last_good_backups(tmp_path, nights, kept):
@@ -123,3 +143,4 @@ def test_nightly_job_succeeds_while_a_member_does_not_respond(nodes, tmp_path):
     backup = run(server, *job).split()[-1]
     assert (complete.exists(), partial.exists()) == (True, False)
     assert "1 already cached" in run(server, "edgecache", "import", backup)
+    assert "n1" in [each["name"] for each in json.loads(Path(backup, "nightly.json").read_text())["members"]]
