@@ -6,6 +6,9 @@ elapsed time. A wrong wall clock can therefore shorten an entry's life, but it c
 
 After a restart with an unset or earlier wall clock, the downtime is unknown. The cluster clock then gives only a lower
 bound on the age of older entries, which are withheld until the wall clock is set or a peer supplies the time.
+
+An entry that was stored without the flag is *undated*: its creation time is 0. Each node counts the age of such entries
+from when it last turned the flag on, which its write log remembers.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from collections.abc import Callable
 
 from ...protocol.messages import TIME_S_MAX, ClusterTime
 
+UNDATED = 0  # The creation time of an entry that was stored without an age limit.
 SWEEPS_PER_AGE = 100
 PLAUSIBLE_FROM_S = 1_735_689_600  # 2025. An earlier wall clock has not been set.
 PLAUSIBLE_UNTIL_S = 3_786_912_000  # 2090, which leaves 16 years before the header's 32 bits run out.
@@ -51,6 +55,8 @@ class AgeLimit:
         self._own_offset_s = self._offset_s  # Without anything that this node has learned since startup.
         self._saved: tuple[ClusterTime, float] | None = None  # The previous process's clocks, until they are credible.
         self._is_starting = False
+        self._enabled_at_s: float | None = None  # Known only if an earlier process saved it with a clock that was set.
+        self._enabled_uptime_s = self._started_s
 
     def now(self) -> float:
         """Return the cluster time in Unix seconds."""
@@ -79,19 +85,34 @@ class AgeLimit:
         return f"--max-age expires the features that were more than {self.max_age_s - jump_s:.0f} s old"
 
     def creation_time(self) -> int:
-        """Return the creation time for a new entry, or 0 if there is no age limit."""
-        return 0 if self.max_age_s is None else int(self.now())
+        """Return the creation time for a new entry, or `UNDATED` if there is no age limit."""
+        return UNDATED if self.max_age_s is None else int(self.now())
+
+    def enabled_at_s(self) -> float:
+        """Return the cluster time at which this node last turned the age limit on.
+
+        The process that turned it on counts back by its uptime. A device may start with a clock that is months behind,
+        and would otherwise delete every undated entry as soon as NTP corrected that.
+        """
+        if self._enabled_at_s is not None:
+            return self._enabled_at_s
+        return self.now() - (self._uptime() - self._enabled_uptime_s)
+
+    @property
+    def guaranteed_age_s(self) -> float | None:
+        """The true age that no entry on this node exceeds, or None while it may have undated entries of any age."""
+        return self.max_age_s if self.is_expired(UNDATED) else None
 
     def is_expired(self, created_s: int) -> bool:
-        """Return whether an entry is too old or has no creation time.
+        """Return whether an entry is too old.
 
         Hits do not check the time, so an entry expires two sweeps before it reaches the limit.
         """
-        return self.max_age_s is not None and (not created_s or created_s <= self.oldest_valid_s())
+        return self.max_age_s is not None and (created_s or self.enabled_at_s()) <= self.oldest_valid_s()
 
     def is_withheld(self, created_s: int) -> bool:
         """Return whether an entry may have aged by an unknown amount. It must be kept, but not served."""
-        return created_s < self.withheld_before_s
+        return self.withheld_before_s > 0 and (created_s or self.enabled_at_s()) < self.withheld_before_s
 
     def may_serve(self, created_s: int) -> bool:
         """Return whether an entry is known to be within the age limit."""
@@ -120,10 +141,17 @@ class AgeLimit:
         """Return the cluster clock in the form that is saved and sent to peers, or None without an age limit."""
         return None if self.max_age_s is None else ClusterTime(self.now(), self.withheld_before_s)
 
-    def restore(self, saved: ClusterTime, saved_wall_s: float) -> None:
-        """Resume from the cluster time that the previous process `saved` at the wall time `saved_wall_s`."""
+    def restore(self, saved: ClusterTime, saved_wall_s: float, enabled_at_s: float) -> None:
+        """Resume from the cluster time that the previous process `saved` at the wall time `saved_wall_s`.
+
+        That process had an age limit too, which was turned on at the cluster time `enabled_at_s`.
+        """
         if self.max_age_s is None:
             return
+        if saved.now_s >= PLAUSIBLE_FROM_S:
+            self._enabled_at_s = enabled_at_s
+        else:  # Its clock was never set, so only the time for which it ran means anything.
+            self._enabled_uptime_s -= saved.now_s - enabled_at_s
         self._is_starting = True
         if (resumed := self._resume(saved, saved_wall_s, self.wall())) is None:
             self._saved = saved, saved_wall_s

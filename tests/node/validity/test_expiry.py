@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
+from edgecache.node.ordering.age_limit import UNDATED
 from edgecache.node.validity.expiry import CLOCK_CHECK_S
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -27,8 +28,19 @@ async def test_entries_deleted_at_startup_are_counted_in_the_log(caplog):
     await device.store.flush()
     for _ in range(2):
         await device.sweeper.check_disk()
-        assert await device.remaining() == [0]
-    assert caplog.messages == ["--max-age deleted 2 of the stored entries: too old, or stored without that flag"]
+        assert await device.remaining() == [0, 2]
+    assert caplog.messages == ["--max-age deleted 1 of the stored entries as too old"]
+
+
+@in_virtual_time
+async def test_sweeps_pass_over_undated_entries_until_they_expire():
+    device = await device_with_disk(max_age_s=AGE_S)
+    device.put(entry(0, age_s=WALL_S), is_in_memory=False)
+    await device.store.flush()
+    for remaining in [0], []:
+        assert device.sweeper.expiry.expire().prefilter(0, UNDATED) == (not remaining)
+        assert await device.remaining() == remaining
+        await asyncio.sleep(AGE_S)
 
 
 @in_virtual_time
