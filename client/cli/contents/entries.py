@@ -34,7 +34,8 @@ LOG_INTERVAL_S = 30.0
 _FILTERS = "encoder", "version", "camera", "since", "until", "added_since"
 _BACKUP_REMEDY = (
     "To back them up, stop each node, copy its data directory and start it again. The directory is --data-dir, "
-    "/var/lib/edgecache for the service, or else ~/.local/share/edgecache."
+    "/var/lib/edgecache for the service, or else ~/.local/share/edgecache. It lacks the entries that are only in "
+    "memory, as with --disk 0 or --disk-admit second-use."
 )
 _SKIPPED = {
     "present": "already cached",
