@@ -1,4 +1,4 @@
-"""Tests for JPEGs without an end marker, in the node's decoder and in the client's."""
+"""Tests for flawed image files, in the node's decoder and in the client's."""
 
 import io
 
@@ -10,6 +10,7 @@ from edgecache.encoder.images.decoding import decode_image
 from edgecache.protocol.errors import UndecodableImage
 from PIL import Image
 
+from ..encoder.tiffs import DEFLATE, PLAIN, tiff
 from .jpegs import KINDS, PHOTO, save
 
 
@@ -76,3 +77,54 @@ def test_file_with_too_many_segments_is_not_repaired():
     assert decode_image(padded).size == PHOTO.size
     with pytest.raises(UndecodableImage):
         decode_image(padded[:-2])
+
+
+SHORT_SEGMENTS = {
+    "JFIF": (0xE0, b"JFIF\0"),
+    "ICC": (0xE2, b"ICC_PROFILE\0"),
+    "Photoshop": (0xED, b"Photoshop 3.0\x008BIM\x04\x04"),
+    "Adobe": (0xEE, b"Adobe"),
+}
+
+
+def insert_segment(data, marker, body):
+    return data[:2] + bytes([0xFF, marker]) + (len(body) + 2).to_bytes(2, "big") + body + data[2:]
+
+
+@pytest.mark.parametrize("decode", [decode_image, jpeg.load_upright])
+@pytest.mark.parametrize("mode", ["RGB", "L", "CMYK"])
+@pytest.mark.parametrize("segment", SHORT_SEGMENTS)
+def test_short_segment_changes_neither_colors_nor_orientation(segment, mode, decode):
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    whole = save(PHOTO.convert(mode), exif=exif)
+    flawed = insert_segment(whole, *SHORT_SEGMENTS[segment])
+    assert np.array_equal(decode(flawed), decode(whole))
+    assert np.array_equal(decode(flawed[:-2]), decode(whole))
+
+
+def test_segments_that_determine_the_color_space_survive_the_repair():
+    ycbcr = save(PHOTO)
+    says_rgb = 0xEE, b"Adobe\0\x64" + bytes(5)
+    overruled = insert_segment(ycbcr, *says_rgb)  # The JFIF segment takes precedence.
+    rgb = insert_segment(ycbcr.replace(b"JFIF", b"none"), *says_rgb)
+    assert not np.array_equal(decode_image(overruled), decode_image(rgb))
+    for whole in overruled, rgb:
+        assert np.array_equal(decode_image(insert_segment(whole, *SHORT_SEGMENTS["ICC"])), decode_image(whole))
+
+
+@pytest.mark.parametrize("decode", [decode_image, jpeg.load_upright])
+@pytest.mark.parametrize("compression", [PLAIN, DEFLATE])
+@pytest.mark.parametrize(("bits", "indices"), [(8, b"\x01\x0f"), (4, b"\x1f")])
+@pytest.mark.parametrize("scale", [1, 256, 257])
+def test_tiff_palette_may_have_8_or_16_bits(scale, bits, indices, compression, decode):
+    colors = np.zeros((2**bits, 3), int)
+    colors[[1, 15]] = (255, 128, 0), (1, 2, 3)
+    palette = tuple((scale * colors).T.ravel().tolist())
+    data = tiff((2, 1), indices, bits, compression=compression, photometric=3, palette=palette)
+    assert np.asarray(decode(data).convert("RGB")).tolist() == [[[255, 128, 0], [1, 2, 3]]]
+
+
+def test_dark_16_bit_palette_stays_dark():
+    data = tiff((2, 1), b"\0\1", 8, photometric=3, palette=(255, 256, *[0] * 766))
+    assert np.asarray(decode_image(data)).tolist() == [[[0, 0, 0], [1, 0, 0]]]

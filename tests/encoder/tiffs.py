@@ -16,6 +16,7 @@ def tiff(
     order: str = "<",
     compression: int = PLAIN,
     photometric: int = 1,
+    palette: tuple[int, ...] = (),
     **extra_tags: int,
 ) -> bytes:
     """Return a single-strip TIFF. `extra_tags` are given by number, such as t339=3."""
@@ -25,6 +26,8 @@ def tiff(
         256: (size[0],), 257: (size[1],), 258: depths, 259: (compression,), 262: (photometric,), 273: (8,),
         277: (len(depths),), 278: (size[1],), 279: (len(data),),
     } | {int(name[1:]): (value,) for name, value in extra_tags.items()}  # fmt: skip
+    if palette:
+        tags[320] = palette
     data += bytes(len(data) % 2)
     start = 8 + len(data)
     values_offset = start + 2 + 12 * len(tags) + 4
