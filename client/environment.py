@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..common.network.cluster_key import read_keys
-from ..common.text_files import decode_text, split_words
+from ..common.text_files import decode_text, describe_stray_character, split_words
 from ..protocol.errors import InvalidValue
 
 if TYPE_CHECKING:
@@ -46,7 +46,12 @@ def read_secret(file: str) -> str:
     Raises `OSError` if the file cannot be read, and `InvalidValue` unless it holds exactly one word besides comments.
     """
     text = decode_text(Path(file).read_bytes())
-    if len(words := text.split()) != 1 and len(words := split_words(text)) != 1:
+    words = text.split()
+    if len(words) != 1:
+        words = split_words(text)
+    if stray := describe_stray_character(words):
+        raise InvalidValue(f"namespace {os.fspath(file)!a}: expected a secret of visible ASCII characters.{stray}")
+    if len(words) != 1:
         raise InvalidValue(
             f"namespace {os.fspath(file)!a}: found {len(words)} words; expected one secret without spaces. "
             "Comments start with #, so a secret that does too must be alone in its file."

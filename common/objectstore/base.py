@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from ...protocol.errors import EdgeCacheError, InvalidValue
+from ..text_files import is_printable
 
 SCHEMES = ("s3", "gs", "az", "file", "memory")
 URL_CHARS_MAX = 1024
@@ -119,10 +120,12 @@ def file_url_to_path(url_parts: SplitResult) -> Path:
 
 def parse_store_url(url: str) -> SplitResult:
     """Validate and split an object store URL. Raises `InvalidValue` if it is malformed or unsupported."""
-    if len(url) > URL_CHARS_MAX or not url.isprintable():
+    if len(url) > URL_CHARS_MAX or not is_printable(url):
         raise InvalidValue(
             f"{url[:80]!a}: expected a URL of at most {URL_CHARS_MAX} printable characters (ASCII or Unicode)"
         )
+    if not url.isprintable() and not url.startswith("file:"):  # A pasted space would silently select another prefix.
+        raise InvalidValue(f"{url[:80]!a}: only a file:// URL may contain a Unicode space")
     parts = urlsplit(url)
     if parts.scheme not in SCHEMES:
         raise InvalidValue(f"{url[:80]!a}: expected {', '.join(f'{scheme}://' for scheme in SCHEMES)}")

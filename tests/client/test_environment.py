@@ -14,6 +14,14 @@ def test_namespace_file_may_have_comments(tmp_path, encoding, text):
     assert read_secret(str(path)) == SECRET
 
 
+@pytest.mark.parametrize(("encoding", "character"), [("cp1252", r"'\\x94'"), ("utf-8", r"U\+201D")])
+def test_stray_character_in_a_secret_is_named(tmp_path, encoding, character):
+    (path := tmp_path / "secret").write_text(f"{SECRET}”\n", encoding)
+    with pytest.raises(InvalidValue, match=f"contains {character}.* UTF-8") as refused:
+        read_secret(str(path))
+    assert SECRET not in str(refused.value)
+
+
 def test_lone_word_is_the_secret_even_if_it_looks_like_a_comment(tmp_path):
     (path := tmp_path / "secret").write_text(f"#{SECRET}\n")
     assert read_secret(str(path)) == f"#{SECRET}"

@@ -159,3 +159,8 @@ def test_a_change_in_decoding_changes_the_identity(monkeypatch: pytest.MonkeyPat
     before = compute_fingerprint(FILES, spec.TINY_PREPROCESSING, (64, 192))
     monkeypatch.setattr("edgecache.encoder.images.preprocessing.DECODING_REVISION", 1_000)
     assert compute_fingerprint(FILES, spec.TINY_PREPROCESSING, (64, 192)) != before
+
+
+@pytest.mark.parametrize(("kind", "path"), [("onnx:", "9\u202fAM.onnx"), ("", "写真\u3000a.toml")])
+def test_path_may_have_a_unicode_space(kind: str, path: str) -> None:
+    assert Spec.parse(kind + path).source == path
