@@ -58,4 +58,5 @@ def test_failed_write_is_reported():
     assert cache.probe_node()
     client.fails_after = 0
     cache.store({bytes(32): 1}, "model", "1", 1.0)
+    cache.flush()
     assert list(cache.statistics.snapshot().bypasses) == ["failed to store an image's features"]
