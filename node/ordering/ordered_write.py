@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ...protocol import messages
 from ...protocol.payload import STAMP_MAX
-from .stamps import make_dot
+from .stamps import UNKNOWN_WRITER, make_dot
 
 UNCHAINED = STAMP_MAX
 """The `previous` of a write that must not count as the successor of any other."""
@@ -26,8 +26,8 @@ class OrderedWrite(NamedTuple):
     """The same writer's previous stamp, or 0. It lets receivers detect gaps."""
     deleted_by: str | None = None
     """The user who requested a delete, for the log. None for a put."""
-    writer: int | None = None
-    """The ID of the process that issued the stamp, or None if that ID is the stamp's low 16 bits."""
+    writer: int = UNKNOWN_WRITER
+    """The ID of the process that issued the stamp."""
     request: int = 0
     """The ID of the client's request, or 0."""
 

@@ -5,7 +5,7 @@ import pytest
 from edgecache.common.discovery.address_book import AddressBook
 from edgecache.common.files import load_small_file
 from edgecache.node.daemon.private_node.merging import MESSAGE_BYTES_MAX, Deletions
-from edgecache.node.ordering.legacy import read_removals_file
+from edgecache.node.ordering.migration import read_removals_file
 from edgecache.node.tiers import identity
 from edgecache.node.validity.versions.version_store import VersionStore
 

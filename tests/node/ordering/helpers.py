@@ -9,10 +9,10 @@ from edgecache.node.tiers.disk.executors import InlineExecutor
 from tests.factories import new_order
 
 
-def opened(directory, legacy=None):
+def opened(directory, removals=None):
     order, log = (
         new_order(1, has_cloud=True),
-        WriteLog(lambda: directory, InlineExecutor(), legacy),
+        WriteLog(lambda: directory, InlineExecutor(), removals),
     )
     log.open(order, AgeLimit(None))
     order.tombstones.check()
