@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+_UNLIMITED = 1 << 60  # No limit is "max" in cgroup v2, and the last multiple of the page size in 63 bits in v1.
+
 
 def find_cgroups(controller: str, root: Path = Path("/")) -> tuple[list[Path], bool]:
     """Return the visible directories of this process's cgroup and its ancestors, and whether they are cgroup v2.
@@ -38,14 +40,26 @@ def read_cpu_quota(root: Path = Path("/")) -> float | None:
 
 
 def read_memory_limit(root: Path = Path("/")) -> int | None:
-    """Return how many bytes this process may use, as set by `docker run --memory`, or None if unlimited."""
-    limits = []
+    """Return how many bytes this process may use, or None without procfs and cgroups.
+
+    LXC shows a container's limit only as the `MemTotal` of /proc/meminfo.
+    """
+    limits = [1024 * read_counters(root / "proc/meminfo").get("MemTotal:", 0)]
     with suppress(OSError):
-        directories, is_v2 = find_cgroups("memory", root)
-        for directory in directories:
-            with suppress(ValueError):  # No limit is "max" in v2, and a huge number in v1.
-                limits.append(int(read_text(directory / ("memory.max" if is_v2 else "memory.limit_in_bytes"))))
-    return min(limits, default=None)
+        limits += map(read_cgroup_memory_limit, find_cgroups("memory", root)[0])
+    return min(filter(None, limits), default=None)
+
+
+def read_cgroup_memory_limit(directory: Path) -> int:
+    """Return the lowest limit of one cgroup, or 0 if it has none. Above memory.high, the kernel throttles it."""
+    texts = (read_text(directory / name).strip() for name in ("memory.max", "memory.high", "memory.limit_in_bytes"))
+    return min((int(text) for text in texts if text.isdigit() and int(text) < _UNLIMITED), default=0)
+
+
+def read_counters(path: Path) -> dict[str, int]:
+    """Return the lines of the form `name integer` in a kernel file."""
+    lines = map(str.split, read_text(path).splitlines())
+    return {words[0]: int(words[1]) for words in lines if len(words) >= 2 and words[1].isdigit()}
 
 
 def read_text(path: Path) -> str:

@@ -76,10 +76,8 @@ def put(state: FileState, record: FileRecord) -> None:
 
 def find_path() -> str | None:
     """Return the path of the table, or None if the user has no home directory."""
-    base = os.environ.get("XDG_CACHE_HOME", "")
-    if not os.path.isabs(base):  # The XDG specification says to ignore relative paths.
-        base = os.path.expanduser("~/.cache")
-    return os.path.join(base, "edgecache", "file-digests") if os.path.isabs(base) else None
+    directory = system.find_cache_directory()
+    return None if directory is None else os.path.join(directory, "file-digests")
 
 
 def _open(mode: str) -> FileIO:

@@ -31,12 +31,20 @@ def test_tightest_quota_applies(membership, files, expected, tmp_path):
     [
         ("0::/a/b", {"cgroup.controllers": "", "a/memory.max": "4096", "a/b/memory.max": "max"}, 4096),
         ("4:memory:/docker/1", {"memory/memory.limit_in_bytes": "8192"}, 8192),
+        ("0::/a", {"cgroup.controllers": "", "a/memory.max": "4096", "a/memory.high": "2048"}, 2048),
+        ("4:memory:/", {"memory/memory.limit_in_bytes": "9223372036854771712"}, None),
         ("", {}, None),
     ],
 )
 def test_tightest_memory_limit_applies(membership, files, expected, tmp_path):
     write_cgroups(tmp_path, membership, files)
     assert read_memory_limit(tmp_path) == expected
+
+
+def test_memory_total_of_a_container_is_a_limit(tmp_path):
+    write_cgroups(tmp_path, "0::/a", {"cgroup.controllers": "", "a/memory.max": "4096"})
+    (tmp_path / "proc/meminfo").write_text("MemTotal: 2 kB\n")
+    assert read_memory_limit(tmp_path) == 2048
 
 
 def write_cgroups(root, membership, files):

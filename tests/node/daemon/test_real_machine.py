@@ -23,7 +23,7 @@ def boot(tmp_path, monkeypatch):
     @asynccontextmanager
     async def boot(*flags, free_mib=1000, ram_mib=1000):
         os.statvfs = lambda _: SimpleNamespace(f_bavail=free_mib, f_frsize=MIB)
-        monkeypatch.setattr(config, "MemoryMonitor", lambda: SimpleNamespace(limit_bytes=ram_mib * MIB))
+        monkeypatch.setattr(config, "memory_limit_bytes", lambda: ram_mib * MIB)
         chosen = config.load(["--no-encoder", "--no-mdns", "--no-shared-memory", *flags], {})
         settings = resolve_settings(chosen, "test", ("127.0.0.1", 0), 0)
         disk = (await real_machine.build_machine(chosen, (), lock.identity, settings, None)).disk

@@ -31,7 +31,6 @@ def test_machine_limit_is_read_without_cgroups(tmp_path: Path) -> None:
 def test_missing_files_yield_no_limits(tmp_path: Path) -> None:
     readings = system(tmp_path, {})
     assert readings.read() == MemoryReading([])
-    assert readings.limit_bytes is None
 
 
 def test_cgroup_v2_limits_include_ancestors(tmp_path: Path) -> None:
@@ -56,7 +55,6 @@ def test_cgroup_v2_limits_include_ancestors(tmp_path: Path) -> None:
     )
     own = MemoryLimit(400 * MIB, 300 * MIB - (105 - 10) * MIB)
     assert readings.read() == MemoryReading([MACHINE, own, MemoryLimit(3000 * MIB, 100 * MIB)], 0.125)
-    assert readings.limit_bytes == 400 * MIB
 
 
 def test_a_container_sees_its_own_cgroup_as_the_root(tmp_path: Path) -> None:
@@ -115,4 +113,3 @@ def test_this_machine_can_be_read() -> None:
     readings = MemoryMonitor()
     for bound in readings.read().limits:
         assert 0 < bound.used_bytes < bound.limit_bytes
-    assert readings.limit_bytes is None or readings.limit_bytes > 16 * MIB
