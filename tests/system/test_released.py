@@ -7,6 +7,7 @@
     entries.json     since bdd5839: what a client saw of payload format 2, notes, names, namespaces and links
     stale-cloud/     since 09a2fa1: the cloud tier before an overwrite and a delete, which the write log records
     cached.json      since 09a2fa1: the results of `cached` functions and modules
+    pickles.json     what its programs pickled, which `tests/compat/test_pickled_paths.py` loads
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ import edgecache
 import numpy as np
 
 from tests.system.nodes import Nodes, until
+from tests.system.released.pickles import describe_pickles
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -155,6 +156,7 @@ def _record(home):
             expected["cached.json"] = call_cached_functions(node.url, home)
             assert not any(was_computed for _, was_computed in expected["cached.json"].values())
         assert node.terminate() == 0
+        expected["pickles.json"] = describe_pickles(nodes.start(*FLAGS).url)
     finally:
         nodes.kill_all()
     (home / "data" / "cloud.txt").unlink(missing_ok=True)  # It holds the temporary path.
