@@ -59,6 +59,24 @@ class CorruptImage(Refused, UndecodableImage):
         super().__init__(status, detail, code=code)
 
 
+class Unreadable(EdgeCacheError):
+    """A file or directory cannot be read. `detail` explains why in terms suitable for end users."""
+
+    def __init__(self, path: str, detail: str) -> None:
+        super().__init__(detail)
+        self.path = path
+        self.detail = detail
+
+    @classmethod
+    def from_os_error(cls, path: str, error: OSError) -> Unreadable:
+        """Create the exception from an `OSError`, explaining a broken symlink instead of reporting a missing file."""
+        if isinstance(error, FileNotFoundError) and os.path.islink(path):
+            return cls(path, f"broken symlink to {os.readlink(path)}")
+        if error.errno == errno.EINVAL and not os.path.lexists(path):  # On Windows, a wildcard that matched nothing.
+            return cls(path, os.strerror(errno.ENOENT))
+        return cls(path, error.strerror or str(error))
+
+
 class ModelGone(EdgeCacheError):
     """The model with which a command began has been replaced."""
 

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...client.client import Client
-from ...client.images.files import Unreadable
+from ...client.errors import Unreadable
 from ...client.images.snapshot import ImageLike
 from ...client.video.frame_reuse.center_crop import CenterCrop, detect_crop
 from ...client.video.frame_reuse.distance import Thumbnail

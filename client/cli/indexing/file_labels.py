@@ -19,9 +19,8 @@ from ....protocol.keys import EncoderIdentity, FeatureKey, format_digest
 from ....protocol.labels import URI_CHARS_MAX, create_label
 from ...arguments import get_encoder_arguments
 from ...client import get_core
-from ...errors import Refused
+from ...errors import Refused, Unreadable
 from ...images.capture_time import choose_label_time
-from ...images.files import Unreadable
 from ..support.concurrency import RetryPolicy
 from ..support.device_id import claim_device_id
 from ..support.windows_paths import quote_windows_path

@@ -6,9 +6,10 @@ from datetime import datetime
 from typing import IO, TYPE_CHECKING, cast
 
 from ....protocol.tensor_files import NPY_MAGIC, is_safetensors
+from ...errors import Unreadable
 from ...images.capture_time import find_capture_time
 from ...images.digest_table import FileRecord
-from ...images.files import STANDARD_INPUT, Unreadable
+from ...images.files import STANDARD_INPUT
 from ...images.known_files import OpenFile, recall_path
 from ...images.snapshot import ImageSnapshot, KnownFile, snapshot_bytes
 from ..support.inputs import OversizedFile, read_contents, read_with

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import IO, TYPE_CHECKING, NamedTuple
 
 from ....protocol.keys import digest_of
-from ...images.files import Unreadable
+from ...errors import Unreadable
 from ..support.inputs import FILE_BYTES_MAX, is_regular_file, read_contents, read_with
 from ..support.label_text import NO_LABEL, describe_name, describe_period, locate_file
 

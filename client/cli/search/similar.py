@@ -23,7 +23,8 @@ from ....protocol.short_digests import Outcome
 from ... import similarity
 from ...arguments import digest_bytes
 from ...client import get_core
-from ...images.files import Unreadable, are_all_missing, find_images, is_file
+from ...errors import Unreadable
+from ...images.files import are_all_missing, find_images, is_file
 from ...references import expand_short_digests, means_short_digest
 from ...transports.default_encoder import EncoderName
 from ..contents.short_digests import describe_no_match

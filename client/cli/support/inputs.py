@@ -17,7 +17,8 @@ from ....common import system
 from ....common.text_files import decode_text
 from ....protocol.errors import InvalidValue
 from ....protocol.http import UPLOAD_IMAGE_BYTES_MAX
-from ...images.files import STANDARD_INPUT, Unreadable
+from ...errors import Unreadable
+from ...images.files import STANDARD_INPUT
 
 # Satellite images and scans reach hundreds of megabytes. Anything larger is probably a video or a disk image, and would
 # take minutes to hash on a small device.

@@ -16,7 +16,8 @@ from typing import IO, TYPE_CHECKING
 from ....protocol.errors import InvalidValue
 from ....protocol.keys import format_digest
 from ....protocol.tensor_files import TensorInfo, npy_header, safetensors_header
-from ...images.files import STANDARD_INPUT, Unreadable
+from ...errors import Unreadable
+from ...images.files import STANDARD_INPUT
 
 if TYPE_CHECKING:
     from ....protocol.features import Features

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from ....common.skipped_files import SkippedFiles
 from ....protocol.errors import InvalidValue
 from ....protocol.http import UPLOAD_IMAGE_BYTES_MAX
-from ...images.files import Unreadable, find_images
+from ...errors import Unreadable
+from ...images.files import find_images
 from .raw_frames import FileFrame, RawFrame
 from .recordings import VIDEO_SUFFIXES, Recording
 

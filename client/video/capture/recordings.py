@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ...images.files import Unreadable
+from ...errors import Unreadable
 from .containers import describe_error, import_av, open_container
 from .raw_frames import VideoFrame
 from .sources import VideoSource

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from urllib.parse import quote, urlsplit
 
 from ....protocol.errors import InvalidValue
-from ...images.files import Unreadable
+from ...errors import Unreadable
 
 _LIVE_SCHEMES = ("rtsp", "rtsps", "rtmp", "rtmps")
 _WEB_SCHEMES = ("http", "https")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from ...images.files import Unreadable
+from ...errors import Unreadable
 from .containers import import_av
 from .geometry import Geometry
 from .packet_decoder import PacketDecoder

@@ -6,7 +6,8 @@ import os
 from pathlib import Path
 
 import pytest
-from edgecache.client.images.files import Unreadable, are_all_missing, find_images
+from edgecache.client.errors import Unreadable
+from edgecache.client.images.files import are_all_missing, find_images
 from edgecache.common import skipped_files
 from edgecache.common.skipped_files import SkippedFiles
 

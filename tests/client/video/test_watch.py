@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from edgecache import Client, NoNodeAnswers, Overloaded, SyncClient
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.client.video import watch
 from edgecache.client.video.capture import camera as cameras
 from edgecache.client.video.capture import folder

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from edgecache.client.cli.support import inputs as client_reading
 from edgecache.client.cli.support.inputs import OversizedFile, read_file
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.protocol.keys import digest_of
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from edgecache.client.cli.support import outputs as client_outputs
 from edgecache.client.cli.support.outputs import DirectoryWriter, open_safetensors, write_npy, write_safetensors
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.protocol.features import Features, Source
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
 from edgecache.protocol.notes import to_note_entry

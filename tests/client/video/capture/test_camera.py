@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.client.video.capture import camera
 from edgecache.client.video.capture.containers import describe_error
 from edgecache.client.video.capture.sources import parse_source

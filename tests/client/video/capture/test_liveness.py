@@ -8,7 +8,7 @@ import itertools
 from types import SimpleNamespace
 
 import pytest
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.client.video.capture import connector, liveness
 from edgecache.client.video.capture.camera import Camera
 from edgecache.client.video.capture.sources import parse_source

@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from edgecache.client.images.files import Unreadable
+from edgecache.client.errors import Unreadable
 from edgecache.client.video.capture.sources import SourceKind, parse_source
 from edgecache.protocol.errors import InvalidValue
 
