@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from typing import Any
 
 from ..protocol.errors import EdgeCacheError, UndecodableImage
