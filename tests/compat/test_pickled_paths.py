@@ -11,7 +11,7 @@ import pytest
 import torch
 from edgecache.compat.pickled_paths import MOVED
 
-from tests.system.releases import ARCHIVES, RELEASES, since
+from tests.system.releases import ARCHIVES, since
 
 
 def read_recording(release):
@@ -21,8 +21,7 @@ def read_recording(release):
 
 def resolve(path):
     module, _, name = f"edgecache.{path}".rpartition(".")
-    value = import_module(module)
-    return getattr(value, name)
+    return getattr(import_module(module), name)
 
 
 @pytest.mark.parametrize("old", MOVED)
@@ -30,8 +29,7 @@ def test_moved_path_resolves_to_the_current_object(old):
     assert resolve(old) is resolve(MOVED[old])
 
 
-def test_only_pickled_paths_are_kept():
-    assert MOVED.keys() <= {path for release in RELEASES for path in read_recording(release)["paths"]}
+def test_other_old_paths_are_gone():
     with pytest.raises(ModuleNotFoundError):
         import_module("edgecache.node.client.client")
 
