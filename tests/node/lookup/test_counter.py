@@ -52,6 +52,7 @@ def test_batch_counts_its_hits_by_source_without_the_repeats():
     stats, observer = Stats(), Mock(select_repeats=lambda keys: {keys[0]})
     sources = Source.DISK, Source.DISK, Source.PEER, Source.DISK
     hits = [FoundFeatures(entry(bytes([number]) * 32, MODEL), source, "node") for number, source in enumerate(sources)]
-    RequestCounter(stats, observer).record_hits(hits)
+    RequestCounter(stats, observer).record_hits(hits, 0.5)
     assert (stats.requests, stats.hits[Source.DISK], stats.hits[Source.PEER]) == (3, 2, 1)
     assert [len(each.args[2]) for each in observer.on_hit.call_args_list] == [2, 1]
+    assert observer.on_latency.call_args_list == [call(Source.DISK, 1.0, 2), call(Source.PEER, 0.5, 1)]
