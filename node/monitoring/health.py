@@ -224,7 +224,8 @@ def check_members(dead: Sequence[str]) -> Issue | None:
     summary = "A member is unreachable" if len(dead) == 1 else f"{len(dead)} members are unreachable"
     remedy = "Check the power and the network of each device, then run edgecache doctor on it."
     remedy += f" If it is gone for good, forget it with: edgecache retire {shlex.quote(min(dead))}"
-    return make_issue("members", summary, f"{names} stopped responding without shutting down", remedy[:TEXT_CHARS_MAX])
+    cause = f"{names} stopped responding without shutting down"
+    return make_issue("members", summary, cause, remedy[:TEXT_CHARS_MAX], devices=sorted(dead))
 
 
 def check_replicas(stalled: Sequence[str]) -> Issue | None:
@@ -235,7 +236,7 @@ def check_replicas(stalled: Sequence[str]) -> Issue | None:
     remedy = (
         "Check the network and the load of each device, then run edgecache doctor on it. Copying resumes by itself."
     )
-    return make_issue("members", "Entries have too few copies", cause, remedy)
+    return make_issue("members", "Entries have too few copies", cause, remedy, devices=stalled)
 
 
 def check_lone_node(now: float, other_keys: Mapping[str, float], *, is_keyed_on_loopback: bool) -> Issue | None:
@@ -273,7 +274,9 @@ def describe_confinement() -> Issue:
     return make_issue("members", "Other devices cannot reach this node", cause, remedy)
 
 
-def make_issue(component: str, summary: str, cause: str, remedy: str, code: str = "") -> Issue:
-    """Return an issue whose `cause` fits in a report."""
+def make_issue(
+    component: str, summary: str, cause: str, remedy: str, code: str = "", devices: Sequence[str] = ()
+) -> Issue:
+    """Return an issue that fits in a report. `devices` names the other members that are at fault."""
     cause = cause.encode(errors="backslashreplace").decode()  # A path in an error may not be valid UTF-8.
-    return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy, code)
+    return Issue(component, summary, cause[:TEXT_CHARS_MAX], remedy, code, list_names(devices)[:TEXT_CHARS_MAX])
