@@ -6,7 +6,7 @@ import asyncio
 import io
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from ....common.bounded_dict import BoundedDict
 from ....compat import aio
@@ -18,6 +18,7 @@ from .result_files import UNDECODABLE, find_picture
 if TYPE_CHECKING:
     from ....protocol.api import SimilarImage
     from ....protocol.labels import ImageLabel
+    from ....protocol.listing import Entry
 
 # The shorter side of each size, in pixels. A JPEG of 12 megapixels yields them at 1/8 and 1/2 scale.
 SIDES = {"small": 360, "large": 1440}
@@ -29,6 +30,13 @@ READ_TIMEOUT_S = 30.0  # A hung network share must not keep the pictures of othe
 RENDERS_MAX = 2  # Each holds one file and its pixels.
 
 
+class Preview(NamedTuple):
+    """A picture, and the label of the file that it shows. The files of an image's other labels may have changed."""
+
+    jpeg: bytes
+    label: ImageLabel | None
+
+
 class Previews:
     """Finds pictures by digest. Paths come only from the results that `remember` has seen."""
 
@@ -38,12 +46,12 @@ class Previews:
         self._cached_bytes = 0
         self._slots = asyncio.Semaphore(RENDERS_MAX)
 
-    def remember(self, results: Iterable[SimilarImage]) -> None:
+    def remember(self, results: Iterable[SimilarImage | Entry]) -> None:
         for result in results:
             self._labels.renew(result.digest, result.labels)
 
-    async def render(self, digest: str, size: str) -> bytes | str:
-        """Return a JPEG of the result with `digest` in one of the `SIDES`, or else the reason why there is none."""
+    async def render(self, digest: str, size: str) -> Preview | str:
+        """Return a preview of the result with `digest` in one of the `SIDES`, or else the reason why there is none."""
         labels = self._labels.get(digest)
         if labels is None:
             return "Search again to see this picture"
@@ -51,7 +59,7 @@ class Previews:
             # The file is checked even if its preview is cached, because it may have changed since.
             try:
                 async with aio.timeout(READ_TIMEOUT_S):
-                    _, contents = await find_picture(digest.removeprefix("sha256:"), labels)
+                    file, contents = await find_picture(digest.removeprefix("sha256:"), labels)
             except aio.TIMEOUT_ERRORS:
                 return f"File was not read within {READ_TIMEOUT_S:g} s"
             if isinstance(contents, str):
@@ -61,7 +69,7 @@ class Previews:
             except ImageError:
                 return UNDECODABLE
         self._keep((digest, size), preview)
-        return preview
+        return Preview(preview, file.label)
 
     def _keep(self, key: tuple[str, str], preview: bytes) -> None:
         self._cached_bytes += len(preview) - len(self._cache.pop(key, b""))

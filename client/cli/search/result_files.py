@@ -27,6 +27,7 @@ class ResultFile(NamedTuple):
     path: str = ""
     host: str = ""
     sighting: str = ""
+    label: ImageLabel | None = None
 
 
 def list_files(labels: Sequence[ImageLabel], paths: Sequence[str] = ()) -> list[ResultFile]:
@@ -36,7 +37,7 @@ def list_files(labels: Sequence[ImageLabel], paths: Sequence[str] = ()) -> list[
         host, path = locate_file(label)
         if path or (label.name and not _VIDEO_FRAME.fullmatch(label.name)):
             path = path or os.path.abspath(label.name)
-            files.append(ResultFile(describe_name(label), path, host, _describe_sighting(label)))
+            files.append(ResultFile(describe_name(label), path, host, _describe_sighting(label), label))
     return files
 
 
