@@ -53,6 +53,8 @@ async def open_page(browser: str, url: object, width: int = DESKTOP) -> AsyncIte
         async with session.ws_connect(tab["webSocketDebuggerUrl"], max_msg_size=0) as socket:
             page = Page(socket)
             await page.call("Runtime.enable")
+            await page.call("Emulation.setFocusEmulationEnabled", enabled=True)
+            await page.call("Security.setIgnoreCertificateErrors", ignore=True)  # Tests sign their own certificates.
             await page.resize(width)
             await page.call("Page.navigate", url=str(url))
             try:
@@ -112,6 +114,18 @@ class Page:
         center = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
         for kind in ("mousePressed", "mouseReleased"):
             await self.call("Input.dispatchMouseEvent", type=kind, button="left", clickCount=1, **center)
+
+    async def press(self, *keys: str) -> None:
+        """Press "Tab", "Enter" or digits on the keyboard."""
+        for key in keys:
+            code, text = {"Tab": (9, ""), "Enter": (13, "\r")}.get(key) or (ord(key), key)
+            await self.call("Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, text=text)
+            await self.call("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
+
+    async def activate(self, selector: str) -> None:
+        """Focus an element and press Enter."""
+        await self.evaluate(f"document.querySelector({json.dumps(selector)}).focus()")
+        await self.press("Enter")
 
     async def submit(self, **values: str) -> None:
         """Fill in fields by their IDs, and submit their form."""

@@ -48,7 +48,8 @@ def random_crop(rng: random.Random) -> tuple[str, bytes]:
     return path.stem, file.getvalue()
 
 
-def send_requests(fleet: list[RunningNode], encoders: list[str], duration_s: float) -> None:
+def send_requests(fleet: list[RunningNode], encoders: list[str], duration_s: float) -> str:
+    """Request a growing set of images, and return the short hash of one that the default encoder, the last, has."""
     rng, seen, requests, deadline = random.Random(1), [], 0, time.monotonic() + duration_s
     while time.monotonic() < deadline:
         if is_new := rng.random() < NOVELTY / (NOVELTY + requests):
@@ -66,21 +67,21 @@ def send_requests(fleet: list[RunningNode], encoders: list[str], duration_s: flo
             assert response.status < 300, response.body
         requests += 1
         time.sleep(rng.expovariate(REQUESTS_PER_S))
+    return next(sha256(image).hexdigest()[:12] for _, image, encoder in seen if encoder == encoders[-1])
 
 
-async def capture(browser: str, url: str, width: int = DESKTOP, text: str = "") -> Image.Image:
-    """Return a screenshot down to the charts, or to the results of a search for `text`."""
+async def capture(browser: str, url: str, text: str, width: int = DESKTOP) -> Image.Image:
+    """Return a screenshot down to the results of a search for `text`, which may be a hash."""
     async with open_page(browser, url, width) as page:
         await page.wait_for("Healthy")
-        if text:
-            await page.submit(text=text)
-            await page.wait_for("Closest to")
-        return Image.open(io.BytesIO(await page.screenshot("#explore" if text else "#history", scale=1.5)))
+        await page.submit(text=text)
+        await page.wait_for("Closest to")
+        return Image.open(io.BytesIO(await page.screenshot("#explore", scale=1.5)))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=295)
+    parser.add_argument("--seconds", type=float, default=120)
     parser.add_argument("--encoder", action="append", help="default: dinov2-small and siglip2-base")
     parser.add_argument("--output", type=Path, default=DOCS / "dashboard.png")
     parser.add_argument("--search", metavar="TEXT", help="also save a search at desktop and phone widths beside it")
@@ -90,10 +91,10 @@ def main() -> None:
         nodes = Nodes(Path(folder))
         try:
             fleet = start_fleet(nodes, encoders)
-            send_requests(fleet, encoders, options.seconds)
-            asyncio.run(capture(browser, fleet[0].url)).save(output, optimize=True)
+            short_hash = send_requests(fleet, encoders, options.seconds)
+            asyncio.run(capture(browser, fleet[0].url, short_hash)).save(output, optimize=True)
             for width in (DESKTOP, PHONE) if options.search else ():
-                image = asyncio.run(capture(browser, fleet[0].url, width, options.search))
+                image = asyncio.run(capture(browser, fleet[0].url, options.search, width))
                 image.save(output.with_stem(f"{output.stem}-{width}"))
         finally:
             nodes.kill_all()

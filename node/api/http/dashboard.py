@@ -8,7 +8,10 @@ from pathlib import Path
 
 from aiohttp import hdrs, web
 
-_SCRIPTS = ("dom.js", "api.js", "sha256.js", "charts.js", "fleet.js", "pictures.js", "explore.js", "main.js")
+_SCRIPTS = (
+    "dom.js", "api.js", "sha256.js", "charts.js", "fleet.js", "labels.js", "pictures.js", "hashes.js", "explore.js",
+    "main.js",
+)  # fmt: skip
 
 
 def _read(name: str) -> str:

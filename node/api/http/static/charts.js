@@ -58,6 +58,9 @@ class Chart {
   }
 }
 
+const describeLookups = ({lookups}) => OUTCOMES.filter(name => lookups[name]).map(name => `${name}: ${formatCount(lookups[name])}`);
+const describeLatency = point => Object.entries(point.latency_ms).map(([name, ms]) => `${name}: ${formatDuration(ms)}`);
+
 function drawHitRatio(history) {
   const chart = new Chart(byId("hit-chart"), history, ["0%", "25%", "50%", "75%", "100%"]);
   history.points.forEach(({lookups}, index) => {
@@ -69,8 +72,7 @@ function drawHitRatio(history) {
       hits += lookups[tier];
     }
   });
-  const describe = ({lookups}) => OUTCOMES.filter(name => lookups[name]).map(name => `${name}: ${formatCount(lookups[name])}`);
-  chart.show(describe, "No requests in this period");
+  chart.show(describeLookups, "No requests in this period");
 }
 
 function drawLatency(history) {
@@ -89,8 +91,21 @@ function drawLatency(history) {
     });
     chart.add("path", {d: path, stroke: color});
   }
-  const describe = point => Object.entries(point.latency_ms).map(([name, ms]) => `${name}: ${formatDuration(ms)}`);
-  chart.show(describe, "No timed lookups in this period");
+  chart.show(describeLatency, "No timed lookups in this period");
+  const lookups = sum(history.points.flatMap(point => Object.values(point.lookups)));
+  const timed = sum(history.points.map(point => point.timed));
+  setText("untimed", timed < lookups ? `${formatCount(timed)} of ${plural(lookups, "lookup")} were timed. The fastest paths to memory are not.` : "");
+}
+
+/** Lists the figures of both charts, for readers who have no mouse to point at them. */
+function listPeriods({step_s: step, points}) {
+  const [unit, length] = step < 60 ? ["s", step] : ["min", step / 60];
+  const rows = points.map((point, index) => [
+    `${index * length} to ${(index + 1) * length} ${unit} ago`,
+    describeLookups(point).join(", "),
+    describeLatency(point).join(", ") || ABSENT,
+  ]);
+  fillTable(byId("periods"), rows.filter(([, lookups]) => lookups));
 }
 
 /** Returns a history without the idle periods before its first request. */
@@ -104,5 +119,5 @@ function showHistory(histories, range) {
   range ??= hour.points.length >= COARSE_PERIODS_MIN || (hour.points.length && !recent.points.length) ? "hour" : "five_minutes";
   for (const button of byId("ranges").children) button.setAttribute("aria-pressed", button.value === range);
   fill(byId("chart-legend"), OUTCOMES.map(name => element("li", dot(name), name)));
-  for (const draw of [drawHitRatio, drawLatency]) draw(range === "hour" ? hour : recent);
+  for (const draw of [drawHitRatio, drawLatency, listPeriods]) draw(range === "hour" ? hour : recent);
 }

@@ -15,20 +15,57 @@ function element(selector, ...children) {
   return created;
 }
 
-/** Replaces only the children that changed, so that a refresh keeps selections, focus and tooltips. */
+/** Marks an element as showing the same thing, such as a device, from one refresh to the next. */
+function keyed(key, created) {
+  created.dataset.key = key;
+  return created;
+}
+
+/**
+ * Makes the children of `parent` equal to `children`, which must have no event listeners.
+ * It edits the existing nodes, because replacing or moving one would lose the focus and the selection in it.
+ */
 function fill(parent, children) {
-  if (parent.children.length !== children.length) return parent.replaceChildren(...children);
-  [...parent.children].forEach((old, index) => old.isEqualNode(children[index]) || old.replaceWith(children[index]));
+  const unused = [...parent.childNodes];
+  const nodes = children.map(child => {
+    const index = unused.findIndex(old => old.nodeName === child.nodeName && old.dataset?.key === child.dataset?.key);
+    return index < 0 ? child : update(unused.splice(index, 1)[0], child);
+  });
+  for (const old of unused) old.remove();
+  nodes.forEach((node, index) => {
+    if (parent.childNodes[index] !== node) parent.insertBefore(node, parent.childNodes[index] ?? null);
+  });
+}
+
+function update(old, wanted) {
+  if (old.isEqualNode(wanted)) return old;
+  if (old.nodeType === Node.TEXT_NODE) {
+    old.data = wanted.data;
+    return old;
+  }
+  for (const name of old.getAttributeNames()) {
+    if (!wanted.hasAttribute(name)) old.removeAttribute(name);
+  }
+  for (const {name, value} of wanted.attributes) {
+    if (name === "style") old.style.cssText = value;  // The content security policy forbids setting the attribute.
+    else if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+  }
+  fill(old, [...wanted.childNodes]);
+  return old;
+}
+
+function setText(id, text) {
+  fill(byId(id), text ? [new Text(text)] : []);
 }
 
 /** Fills a table body. Each cell also carries its heading, which narrow screens show in place of the header. */
-function fillTable(body, rows) {
+function fillTable(body, rows, keys = []) {
   const headings = body.parentElement.querySelectorAll("th");
-  fill(body, rows.map(cells => element("tr", ...cells.map((content, index) => {
+  fill(body, rows.map((cells, row) => keyed(keys[row] ?? "", element("tr", ...cells.map((content, index) => {
     const cell = element("td", ...[content].flat());
     cell.dataset.label = headings[index].textContent;
     return cell;
-  }))));
+  })))));
 }
 
 function dot(color) {
@@ -51,6 +88,8 @@ const formatCount = count => count?.toLocaleString("en") ?? ABSENT;
 const formatPercent = (part, whole) => whole > 0 ? `${Number((100 * part / whole).toFixed(1))}%` : ABSENT;
 const formatTime = seconds => new Date(1000 * seconds).toLocaleString([], {dateStyle: "medium", timeStyle: "medium"});
 const plural = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
+const sentences = (...parts) => parts.filter(Boolean).join(" ");
+const quoteArgument = text => /^[\w:./@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 function formatUnits(value, units) {
   for (const [unit, size] of Object.entries(units)) {

@@ -12,10 +12,11 @@ from edgecache.client.cli.search import browse_proxy
 from edgecache.client.client import get_core
 from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
 from edgecache.protocol.keys import digest_of, format_digest
+from edgecache.protocol.listing import ListingMediaType
 from PIL import Image
 
 from tests.browser import CHROMIUM, DESKTOP, PHONE, launch, open_page
-from tests.fakes import FakeEncoder
+from tests.fakes import OWN, FakeEncoder
 from tests.node.secondary_encoders import SECOND, refuse_texts
 
 MARKUP = "<img src=x onerror=alert(1)>.png"
@@ -71,7 +72,7 @@ async def test_search_enlarge_follow_and_go_back_on_a_phone(browser, run, url, t
         await page.wait_until(f"{TILES} == 30 && byId('more').hidden")
         await page.click("#matches li:last-child .frame")
         await page.wait_until("document.querySelector('#viewer[open] img')?.naturalWidth == 40")
-        name, details = (await page.evaluate("byId('enlarged-labels').innerText")).split("\n")
+        name, details, _ = (await page.evaluate("byId('enlarged-labels').innerText")).split("\n")
         assert (str(tmp_path) in details, "2020" in details) == (True, True)
         assert await page.evaluate("document.documentElement.scrollWidth") <= PHONE
         await page.click("#close-viewer")
@@ -171,3 +172,46 @@ async def test_text_finds_its_model_and_the_next_search_keeps_it(browser, run, u
         await page.wait_until(f"{PICTURES} == 2")
         await page.click("#matches .link")
         await page.wait_until(f"{TILES} == 1")
+
+
+@pytest.mark.slow
+async def test_hash_is_looked_up_with_its_picture_and_other_encoders(browser, run, url, cluster, node, tmp_path):
+    await cluster.add_peer(node, encoder=FakeEncoder(SECOND))
+    digest, _ = await index(run, tmp_path, ["a.png", "b.png"])
+    async with open_page(browser, url, PHONE) as page:
+        await page.wait_for("Healthy")
+        await page.submit(text=digest[7:19])
+        text = await page.wait_for("Closest to a.png")
+        assert ("4 × 8" in text, "Download .npy" in text, "b.png" in text) == (True,) * 3
+        await page.wait_until("document.querySelector('#entry img')")
+        await page.submit(encoder=str(SECOND))
+        await page.wait_for(f"It is cached by {OWN}.")
+        await page.submit(text="deadbeef0123")
+        await page.wait_for("Miss: deadbeef0123 is not cached.")
+
+
+@pytest.mark.slow
+async def test_picture_has_the_name_of_the_file_that_it_shows(browser, run, url, tmp_path):
+    await index(run, tmp_path, ["original.png"])
+    (tmp_path / "copy.png").write_bytes((tmp_path / "original.png").read_bytes())
+    os.utime(tmp_path / "copy.png")  # The newer label comes first.
+    await run("put", "--label", tmp_path / "copy.png")
+    Image.new("RGB", (9, 9)).save(tmp_path / "copy.png")
+    async with open_page(browser, url, DESKTOP) as page:
+        await page.wait_for("Healthy")
+        await page.submit(text="a cat")
+        await page.wait_until(f"{PICTURES} == 1")
+        assert await page.evaluate("document.querySelector('#matches strong').innerText") == "original.png"
+        await page.activate("#matches .frame")
+        await page.wait_for("Also indexed as copy.png")
+        await page.activate("#more-like")
+        await page.wait_until("document.activeElement.id == 'search-status'")
+
+
+async def test_listing_needs_a_prefix_and_has_no_features(run, url, session, tmp_path):
+    (digest,) = await index(run, tmp_path, ["a.png"])
+    assert (await session.get(url / "v1/entries")).status == 400
+    headers = {"Accept": ListingMediaType.FRAMES}
+    page = await (await session.get(url / "v1/entries", params={"prefix": digest[7:15]}, headers=headers)).json()
+    assert [entry["digest"] for entry in page["entries"]] == [digest]
+    assert (await session.post(url / "v1/entries")).status == 405
