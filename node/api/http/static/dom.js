@@ -39,10 +39,7 @@ function fill(parent, children) {
 
 function update(old, wanted) {
   if (old.isEqualNode(wanted)) return old;
-  if (old.nodeType === Node.TEXT_NODE) {
-    old.data = wanted.data;
-    return old;
-  }
+  if (old.nodeType === Node.TEXT_NODE) return updateText(old, wanted.data);
   for (const name of old.getAttributeNames()) {
     if (!wanted.hasAttribute(name)) old.removeAttribute(name);
   }
@@ -52,6 +49,16 @@ function update(old, wanted) {
   }
   fill(old, [...wanted.childNodes]);
   return old;
+}
+
+/** Replaces only the part that differs, so that a selection survives a figure that changes in the same sentence. */
+function updateText(node, text) {
+  const shorter = Math.min(node.length, text.length);
+  let start = 0, end = 0;
+  while (start < shorter && node.data[start] === text[start]) start++;
+  while (start + end < shorter && node.data.at(-1 - end) === text.at(-1 - end)) end++;
+  node.replaceData(start, node.length - start - end, text.slice(start, text.length - end));
+  return node;
 }
 
 function setText(id, text) {
