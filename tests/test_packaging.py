@@ -61,7 +61,7 @@ def test_service_shares_new_files_with_their_group_but_not_its_data_directory() 
     ("missing", "flags", "variables", "expected"),
     [
         (["torch"], [], {}, ["dinov2-small"]),
-        ([], [], {}, ["edgecache/tiny"]),
+        ([], [], {}, ["dinov2-small"]),
         (["torch", "PIL"], [], {}, []),
         (["torch"], ["--encoder", "siglip-base"], {}, ["siglip-base"]),
         (["torch"], ["--no-encoder"], {}, []),
