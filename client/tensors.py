@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from ..protocol import notes
 from ..protocol.errors import InvalidValue
+from ..protocol.features import Features
 from ..protocol.input_tensor import FloatType, InputTensor
 from ..protocol.notes import Entry, NoteArray
 from ..protocol.tensor_files import FEATURES_TENSOR
@@ -21,13 +22,11 @@ FeaturesLike: TypeAlias = Any
 It may be a numpy array, a torch tensor on any device, nested lists, or anything else that numpy can convert.
 """
 
-# float32 represents every integer up to this magnitude exactly.
-_EXACT_INTEGER_MAX = 2**24
 _FLOAT32 = np.dtype(np.float32)
 
 
 def convert_features(features: FeaturesLike, *, copy: bool = True) -> InputTensor:
-    """Convert `features`, preserving its float type. Raises `InvalidValue` if it is not numeric.
+    """Convert `features`, preserving its type. Raises `InvalidValue` if it is not numeric.
 
     Without `copy`, the result may share the caller's memory.
     """
@@ -38,14 +37,17 @@ def convert_features(features: FeaturesLike, *, copy: bool = True) -> InputTenso
     array, is_bfloat16 = _to_numpy("features", features)
     if is_bfloat16:
         return InputTensor.from_model_output(np.array(array, np.uint16, order="C"), FloatType.BFLOAT16)
-    if array.dtype.kind in "biu":
-        array = _integers_to_float32(array)
-    if array.dtype.kind != "f":
+    if array.dtype.kind not in "fbiu":
         raise InvalidValue(f"features of type {array.dtype}: expected float32, float16, bfloat16 or float64")
     if array.dtype.itemsize > 8:
         array = array.astype(np.float64)
     array = array.astype(array.dtype.newbyteorder("="), order="C", copy=copy or not array.flags.aligned)
     return InputTensor.from_model_output(array)
+
+
+def holds_integers(features: Features) -> bool:
+    """Return whether `features` may have been stored as integers, which a client reads back as floats."""
+    return features.fidelity == 1.0 and np.array_equal(features.array, np.rint(features.array))
 
 
 def convert_encoder_output(result: object) -> tuple[InputTensor, dict[str, Entry]]:
@@ -125,13 +127,3 @@ def _torch_to_numpy(torch: Any, value: Any) -> tuple[NDArray[Any], bool]:
         return tensor.numpy(), False
     except TypeError:  # numpy has no equivalent dtype.
         raise TypeError(f"a tensor of {tensor.dtype}: convert it to float32, float16 or bfloat16 first") from None
-
-
-def _integers_to_float32(array: NDArray[Any]) -> NDArray[np.float32]:
-    """Convert integers or booleans to float32. Raises `InvalidValue` if a value is too large to convert exactly."""
-    if array.size and array.dtype.itemsize > 2 and max(int(array.max()), -int(array.min())) > _EXACT_INTEGER_MAX:
-        raise InvalidValue(
-            f"features of type {array.dtype} beyond ±{_EXACT_INTEGER_MAX} do not fit float32 exactly; "
-            f"convert them first"
-        )
-    return array.astype(np.float32)

@@ -24,6 +24,7 @@ DIM_MAX = 65_536
 # Values processed per chunk: 1 MB as float32. A 196 × 768 tensor fits in one chunk, which takes 25% less time than two,
 # and the extra memory stays small even for a 12-megapixel image.
 CHUNK_VALUES = 1 << 18
+EXACT_INTEGER_MAX = 2**24  # float32 represents every integer up to this magnitude.
 
 
 class FloatType(IntEnum):
@@ -45,7 +46,10 @@ class FloatType(IntEnum):
 
 
 class InputTensor(msgspec.Struct, frozen=True, eq=False):
-    """Validated features. `values` is (tokens, dim) in float64, float32, float16 or bfloat16 (as uint16 bits)."""
+    """Validated features. `values` is (tokens, dim) in float64, float32, float16 or bfloat16 (as uint16 bits).
+
+    It may also hold integers or booleans, which payloads store as float32 and never quantize.
+    """
 
     values: NDArray[Any]
     type: FloatType = FloatType.FLOAT32
@@ -65,7 +69,7 @@ class InputTensor(msgspec.Struct, frozen=True, eq=False):
     def from_array(cls, array: NDArray[Any], type_: FloatType | None = None) -> InputTensor:
         """Validate and wrap a (tokens, dim) array. Pass `type_=BFLOAT16` for bfloat16 bits stored as uint16.
 
-        Raises `InvalidValue` if the shape or dtype is not supported.
+        Raises `InvalidValue` if the shape or dtype is not supported, or an integer does not fit float32.
         """
         if array.ndim != 2:
             hint = f": reshape to (1, {array.shape[0]})" if array.ndim == 1 else ""
@@ -73,9 +77,11 @@ class InputTensor(msgspec.Struct, frozen=True, eq=False):
                 hint = ": convert a (1, channels, height, width) map with map.flatten(2)[0].T"
             raise InvalidValue(f"features of shape {array.shape}: expected (tokens, width){hint}")
         if type_ is not FloatType.BFLOAT16:
-            if array.dtype.kind != "f" or array.dtype.itemsize > 8:
-                raise InvalidValue(f"features of type {array.dtype}: expected float32, float16, bfloat16 or float64")
-            type_ = FloatType.FLOAT16 if array.dtype.itemsize == 2 else FloatType.FLOAT32
+            if array.dtype.kind == "f" and array.dtype.itemsize <= 8:
+                type_ = FloatType.FLOAT16 if array.dtype.itemsize == 2 else FloatType.FLOAT32
+            else:
+                _check_integers(array)
+                type_ = FloatType.FLOAT32
         tokens, dim = array.shape
         if not (1 <= tokens <= TOKENS_MAX and 1 <= dim <= DIM_MAX):
             raise InvalidValue(f"features of shape {array.shape}: at most ({TOKENS_MAX}, {DIM_MAX}), at least (1, 1)")
@@ -98,7 +104,12 @@ class InputTensor(msgspec.Struct, frozen=True, eq=False):
     @property
     def is_double(self) -> bool:
         """Whether the values are float64, which payloads store as float32."""
-        return self.values.dtype.itemsize == 8
+        return self.values.dtype.itemsize == 8 and self.values.dtype.kind == "f"
+
+    @property
+    def is_integer(self) -> bool:
+        """Whether the values are integers or booleans."""
+        return self.values.dtype.kind != "f" and self.type is FloatType.FLOAT32
 
     def contiguous(self) -> InputTensor:
         """Return this tensor in C order and native byte order, copying only if necessary."""
@@ -120,6 +131,17 @@ class InputTensor(msgspec.Struct, frozen=True, eq=False):
     def array(self) -> NDArray[np.float32]:
         """Return all values as a C-contiguous float32 array. The result may be a view."""
         return np.ascontiguousarray(self.rows(0, self.tokens), np.float32)
+
+
+def _check_integers(array: NDArray[Any]) -> None:
+    """Raise `InvalidValue` unless `array` holds booleans, or integers that float32 represents exactly."""
+    if array.dtype.kind not in "biu":
+        raise InvalidValue(f"features of type {array.dtype}: expected float32, float16, bfloat16 or float64")
+    if array.size and array.dtype.itemsize > 2 and max(int(array.max()), -int(array.min())) > EXACT_INTEGER_MAX:
+        raise InvalidValue(
+            f"features of type {array.dtype} beyond ±{EXACT_INTEGER_MAX} do not fit float32 exactly; "
+            "store them in a note, or convert them to floats if they may be rounded"
+        )
 
 
 @dataclass(slots=True, eq=False)
