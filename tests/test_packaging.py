@@ -60,8 +60,8 @@ def test_service_shares_new_files_with_their_group_but_not_its_data_directory() 
 @pytest.mark.parametrize(
     ("missing", "flags", "variables", "expected"),
     [
-        (["torch"], [], {}, ["dinov2-small"]),
         ([], [], {}, ["dinov2-small"]),
+        (["torch"], [], {}, ["dinov2-small"]),
         (["torch", "PIL"], [], {}, []),
         (["torch"], ["--encoder", "siglip-base"], {}, ["siglip-base"]),
         (["torch"], ["--no-encoder"], {}, []),

@@ -12,6 +12,7 @@ import pytest
 from tests import forks
 from tests.system.nodes import Nodes, edgecache, photo, until
 
+TINY = ("--encoder", "edgecache/tiny")
 PHOTOS = [photo(number) for number in range(6)]
 
 
@@ -22,7 +23,7 @@ def path_of(image: bytes) -> str:
 @pytest.mark.smoke
 def test_features_are_shared_and_survive_killing_their_node(nodes: Nodes) -> None:
     nodes.workers = forks.TORCH
-    first, *others = nodes.start_cluster(3)
+    first, *others = nodes.start_cluster(3, *TINY)
     responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert [response.status for response in responses] == [200] * len(PHOTOS)
     assert {response.headers["edgecache-source"] for response in responses} == {"encoder"}
@@ -64,7 +65,7 @@ def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -
     )
     bare = {"PYTHONPATH": str(shim)}
     first = nodes.start("--no-encoder", environment=bare)
-    # Even without the flag, the node detects that torch is missing and reports it.
+    # Even without the flag, the node detects that Pillow is missing and reports it.
     second = nodes.start(environment=bare)
     first.until_members(2)
     array = np.random.default_rng(1).standard_normal((5, 16), dtype=np.float32)
@@ -83,7 +84,7 @@ def test_node_without_torch_shares_user_features(nodes: Nodes, tmp_path: Path) -
 
 def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
     nodes.workers = forks.TORCH
-    first, second = nodes.start_cluster(2, "--replicas", "1")
+    first, second = nodes.start_cluster(2, *TINY, "--replicas", "1")
     responses = [first.request("POST", "/v1/features", image) for image in PHOTOS]
     assert first.terminate() == 0
     for image, response in zip(PHOTOS, responses, strict=True):
@@ -96,7 +97,7 @@ def test_sigterm_hands_off_entries_and_exits_with_0(nodes: Nodes) -> None:
 
 def test_cli_shares_features_across_nodes(nodes: Nodes, tmp_path: Path) -> None:
     nodes.workers = forks.TORCH
-    first, second = nodes.start_cluster(2)
+    first, second = nodes.start_cluster(2, *TINY)
     file = tmp_path / "photo.jpg"
     file.write_bytes(PHOTOS[0])
     digest = sha256(PHOTOS[0]).hexdigest()

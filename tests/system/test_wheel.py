@@ -157,6 +157,7 @@ def test_install_from_git_contains_every_file(wheel_from_git: Path) -> None:
     assert files_in(wheel_from_git) == wheel_paths(git("ls-tree", "-r", "--name-only", "HEAD"))
 
 
+@pytest.mark.usefixtures("dinov2_small")
 def test_installed_wheel_shares_features_between_three_nodes(
     python: Path, wheel: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -325,8 +325,8 @@ _PARAMETERS: _Json = {
     "encoder": {
         "name": "encoder",
         "in": "query",
-        "description": "The encoder of the features (default: the node's own). Features put without an encoder "
-        f"are stored as {UNNAMED!r}, and match only requests without an encoder",
+        "description": "The encoder of the features (default: the node's own). A put must name one if the cluster "
+        f"has a model. Otherwise its features are stored as {UNNAMED!r}, and match only requests without an encoder",
         "schema": msgspec.json.schema(api.EncoderSelection),
     },
     "version": {"name": "version", "in": "query", "schema": msgspec.json.schema(api.EncoderVersion)},
