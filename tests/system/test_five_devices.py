@@ -14,7 +14,7 @@ import pytest
 
 from tests import forks
 from tests.system.lan import Lan
-from tests.system.nodes import NODE, photo, with_forked_children
+from tests.system.nodes import NODE, TINY, photo, with_forked_children
 
 DEVICES = (1, 2, 3, 4, 5)
 # Posts images to the local node or requests paths from it. Prints each status, followed by the digest of the body or
@@ -47,7 +47,8 @@ class Devices:
         environment = os.environ | {"HOME": str(home), "XDG_DATA_HOME": ""}
         node = with_forked_children(NODE, forks.TORCH)
         for device in DEVICES:
-            self.processes[device] = lan.start(device, node, "--insecure", "--listen", "0.0.0.0:7440", env=environment)
+            flags = *TINY, "--insecure", "--listen", "0.0.0.0:7440"
+            self.processes[device] = lan.start(device, node, *flags, env=environment)
 
     def request(self, device: int, *targets: str) -> list[tuple[int, str]]:
         """Return the status and body for each target, which is an image file or a path under /v1/."""
@@ -70,7 +71,7 @@ def devices(lan: Lan, tmp_path: Path) -> Iterator[Devices]:
             process.wait()
 
 
-def test_five_devices_with_nothing_configured_share_features_and_lose_none_to_a_kill(
+def test_five_devices_without_seeds_share_features_and_lose_none_to_a_kill(
     devices: Devices, tmp_path: Path
 ) -> None:
     deadline = time.monotonic() + 30

@@ -10,9 +10,8 @@ import numpy as np
 import pytest
 
 from tests import forks
-from tests.system.nodes import Nodes, edgecache, photo, until
+from tests.system.nodes import TINY, Nodes, edgecache, photo, until
 
-TINY = ("--encoder", "edgecache/tiny")
 PHOTOS = [photo(number) for number in range(6)]
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests import forks
 from tests.client.video.films import CORRIDOR, STREET, film
-from tests.system.nodes import Nodes, RunningNode, edgecache
+from tests.system.nodes import TINY, Nodes, RunningNode, edgecache
 
 pytest.importorskip("av", reason="videos need PyAV")
 
@@ -30,7 +30,7 @@ def encodes(*nodes: RunningNode) -> int:
 
 def test_second_camera_reuses_the_first_cameras_frames(nodes: Nodes, tmp_path: Path) -> None:
     nodes.workers = forks.TORCH
-    flags = "--no-mdns", "--peer-listen", "127.0.0.1:0"
+    flags = *TINY, "--no-mdns", "--peer-listen", "127.0.0.1:0"
     first_node = nodes.start(*flags)
     second_node = nodes.start(*flags, "--seed", first_node.peer)
     first_node.until_members(2)
