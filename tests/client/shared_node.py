@@ -9,7 +9,7 @@ from edgecache.client.transports.socket import SocketTransport
 from tests.system.nodes import Nodes as Processes
 
 ENCODER = {"encoder": "mine", "version": "1"}
-VALUES = np.random.default_rng(0).standard_normal((16, 64), np.float32)
+VALUES = np.random.default_rng(0).standard_normal((8, 128), np.float32)
 
 
 def limit_transports(monkeypatch, fastest):

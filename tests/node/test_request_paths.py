@@ -95,7 +95,7 @@ async def test_put_follows_the_page(cluster, node, client, disk):
     await cluster.add_peer(node)
     np.save(body := io.BytesIO(), ENTRY.array())
     with expect_chain("> `WritesApi.put`"):
-        assert (await client.put(PATH, data=body.getvalue())).ok
+        assert (await client.put(PATH, data=body.getvalue(), params={"encoder": "mine"})).ok
         await disk.flush()
 
 

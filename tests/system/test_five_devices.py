@@ -1,4 +1,4 @@
-"""End-to-end test on a LAN of five devices with real multicast and unconfigured nodes."""
+"""End-to-end test on a LAN of five devices with real multicast and nodes without seeds."""
 
 from __future__ import annotations
 

@@ -171,9 +171,12 @@ async def test_delete_needs_no_weights(rollout, fails):
 async def test_failed_load_leaves_other_work_alone(rollout):
     await rollout.restart(is_retrained=True, fails=True)
     cache = rollout.cache
-    for encoder in (None, "shelf"):
+    for encoder in ("unnamed", "shelf"):
         await cache.put(DIGEST, features_of(b"a"), encoder=encoder)
-        assert (await cache.get(DIGEST, encoder=encoder)).key.encoder.name == (encoder or "unnamed")
+        assert (await cache.get(DIGEST, encoder=encoder)).key.encoder.name == encoder
+    assert (await cache.get(DIGEST)).key.encoder.name == "unnamed"
+    with pytest.raises(Refused, match="encoder: missing"):  # The model would hide this put once it has loaded.
+        await cache.put(DIGEST, features_of(b"a"))
     assert len([entry async for entry in cache.entries(encoder=rollout.name)]) == 1
     assert await cache.invalidate(rollout.name, rollout.old.exact_version) == 0
     assert await cache.clear(rollout.name)

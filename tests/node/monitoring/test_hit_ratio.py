@@ -20,7 +20,7 @@ async def test_encoding_an_image_twice_is_one_miss_and_one_hit(node, connect, si
 
 async def test_fallback_to_unnamed_features_is_part_of_the_same_request(node, connect):
     cache, stored, absent = await connect(node), "1" * 64, "2" * 64
-    await cache.put(stored, np.ones((1, 8)))
+    await cache.put(stored, np.ones((1, 8)), encoder="unnamed")
     await cache.get(stored)
     await cache.get(absent)
     assert counts(node) == (2, 1, 1)

@@ -104,8 +104,9 @@ def _store_entries(url):
         cache.put(digest("float32"), features(1), exact=True, **MINE)
         cache.put(digest("float16"), features(2).astype(np.float16), exact=True, **MINE)
         cache.put(digest("bfloat16"), torch.tensor(features(3)).bfloat16(), exact=True, **MINE)
-        cache.put(digest("int8"), features(4), **MINE)
-        cache.put(digest("channels"), features(5, (48, 32)) * np.float32([300] + [1] * 31), **MINE)
+        unequal = features(5, (48, 32)) * np.float32([300] + [1] * 31)
+        for name, array in {"int8": features(4), "channels": unequal}.items():  # A put would not quantize 32 columns.
+            cache.encode(name.encode(), encode=lambda _, array=array: array, min_fidelity=0.99, **MINE)
         cache.put(digest("note"), features(6), note={"grid": np.array([1, 2, 2]), "kind": "tile"}, **MINE)
         cache.put(digest("overwritten"), features(7), **MINE)
         cache.put(digest("deleted"), features(8), **MINE)

@@ -54,7 +54,8 @@ async def detail(response: Response, status: int) -> str:
 async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, node: LocalNode) -> None:
     node.versions.registry.set_local(OWN, (4, 8))
     for shape in ((4, 8), (1, 768)):  # The shape of the node's own encoder, and a different one.
-        assert status_and_encoder(await client.put(URL, data=npy(np.ones(shape, np.float32)))) == (201, "unnamed@1")
+        put = await client.put(URL, data=npy(np.ones(shape, np.float32)), params={"encoder": UNNAMED})
+        assert status_and_encoder(put) == (201, "unnamed@1")
         for method in ("GET", "HEAD"):
             assert status_and_encoder(await client.request(method, URL)) == (200, "unnamed@1")
     assert (await client.get(URL, params={"encoder": OWN.name})).status == 404
@@ -65,7 +66,8 @@ async def test_unnamed_features_never_count_as_the_nodes_own(client: Client, nod
     assert "unnamed" in await detail(await client.post("/v1/features", data=PHOTO, params={"encoder": UNNAMED}), 400)
 
 
-async def test_a_version_without_a_name_selects_unnamed_features(client: Client) -> None:
+async def test_a_version_without_a_name_selects_unnamed_features(bare_node: LocalNode, serve: Serve) -> None:
+    client = await serve(bare_node)
     put = await client.put(URL, data=npy(ARRAY), params={"version": "7"})
     assert status_and_encoder(put) == (201, "unnamed@7")
     assert status_and_encoder(await client.get(put.headers["Location"])) == (200, "unnamed@7")
@@ -102,7 +104,7 @@ async def test_users_encoders_do_not_change_requests_without_a_name(bare_node: L
 
 
 async def test_a_batch_without_a_name_lists_the_encoder_of_each_tensor(client: Client) -> None:
-    await client.put(f"/v1/features/{OTHER}", data=npy(ARRAY))
+    await client.put(f"/v1/features/{OTHER}", data=npy(ARRAY), params={"encoder": UNNAMED})
     only = await client.post("/v1/features:batchGet", json={"digests": [OTHER]})
     assert status_and_encoder(only) == (200, "unnamed@1")
     await client.post("/v1/features", data=PHOTO)
@@ -118,7 +120,7 @@ async def test_a_batch_without_a_name_lists_the_encoder_of_each_tensor(client: C
 
 async def test_python_client_resolves_encoders_like_http(node: LocalNode, connect: Connect) -> None:
     cache = await connect(node)
-    await cache.put(OTHER, ARRAY)
+    await cache.put(OTHER, ARRAY, encoder=UNNAMED)
     await cache.encode(PHOTO)
     found = await cache.get_many([OTHER, DIGEST.hex()])
     assert {digest: str(features.key.encoder) for digest, features in found.items()} == {

@@ -225,6 +225,9 @@ def test_a_request_resolves_to_one_encoder_or_an_error_with_the_choices(
             assert all(
                 versions.registry.display_name(identity) in str(error) for identity in alive if identity.name == name
             )
+        case InvalidValue():
+            assert (name, declare) == (None, True)
+            assert own is not None or not all(identity.is_declared for identity in known)
         case other:
             raise AssertionError(other)
 
@@ -242,7 +245,7 @@ def resolve_or_error(
 
 
 def test_features_put_without_a_name_belong_to_no_encoder() -> None:
-    for versions in (new_versions(TINY), new_versions(), versions_with(ENCODER)):
+    for versions in (new_versions(), versions_with(ENCODER)):
         assert versions.resolver.resolve(None, None, declare=True) == EncoderIdentity.declared(UNNAMED, "1")
         assert versions.resolver.resolve(None, "7", declare=True) == EncoderIdentity.declared(UNNAMED, "7")
 
