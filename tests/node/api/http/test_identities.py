@@ -73,7 +73,7 @@ async def test_a_version_without_a_name_selects_unnamed_features(bare_node: Loca
     assert status_and_encoder(await client.get(put.headers["Location"])) == (200, "unnamed@7")
     for params in ({}, {"version": "7"}):
         assert status_and_encoder(await client.get(URL, params=params)) == (200, "unnamed@7")
-    assert (await client.get(URL, params={"version": "8"})).status == 409
+    assert (await client.get(URL, params={"version": "8"})).status == 404
     assert (await client.delete(URL, params={"version": "7"})).status == 204
     assert (await client.get(URL)).status == 404
 
