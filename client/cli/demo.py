@@ -62,7 +62,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     try:
         _download_model()
-        return asyncio.run(_run_demo({path.name: path.read_bytes() for path in images}, keep_serving=not arguments.exit))
+        return asyncio.run(
+            _run_demo({path.name: path.read_bytes() for path in images}, keep_serving=not arguments.exit)
+        )
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0
 

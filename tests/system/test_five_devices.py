@@ -71,9 +71,7 @@ def devices(lan: Lan, tmp_path: Path) -> Iterator[Devices]:
             process.wait()
 
 
-def test_five_devices_without_seeds_share_features_and_lose_none_to_a_kill(
-    devices: Devices, tmp_path: Path
-) -> None:
+def test_five_devices_without_seeds_share_features_and_lose_none_to_a_kill(devices: Devices, tmp_path: Path) -> None:
     deadline = time.monotonic() + 30
     while any(len(devices.members(device)) != len(DEVICES) for device in DEVICES):
         assert time.monotonic() < deadline, {device: devices.members(device) for device in DEVICES}
