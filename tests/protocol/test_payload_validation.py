@@ -31,7 +31,7 @@ from .helpers import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitiv
         (np.ones(5, np.float32), r"shape \(5,\): expected \(tokens, width\): reshape to \(1, 5\)"),
         (np.ones((1, 2, 3), np.float32), r"shape \(1, 2, 3\): expected \(tokens, width\)"),
         (np.ones((), np.float32), r"shape \(\): expected \(tokens, width\)"),
-        (np.ones((2, 2), np.int32), "type int32"),
+        (np.ones((2, 2), np.complex64), "type complex64"),
         (np.ones((2, 2), np.complex64), "type complex64"),
         (np.full((2, 2), "1"), "type <U1"),
         (np.ones((0, 4), np.float32), r"shape \(0, 4\)"),

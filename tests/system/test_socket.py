@@ -31,7 +31,7 @@ DIGESTS = [sha256(bytes([n])).digest() for n in range(8)]
 ENCODER_ARGS = {"encoder": "mine", "version": "1"}
 
 
-def features(n: int, dim: int = 64):
+def features(n: int, dim: int = 128):
     return np.random.default_rng(n).standard_normal((4, dim)).astype(np.float32)
 
 
