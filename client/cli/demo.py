@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,9 +23,11 @@ import numpy as np
 
 from ...common.command_line import OneLineParser
 from ...common.escaping import echo, escape_controls
+from ...common.extras import install_command
 from ...compat import aio
 from ...encoder.hub.download_progress import show_progress
 from ...encoder.presets import PRESETS
+from ...encoder.spec import TINY
 from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features
 from ...protocol.keys import digest_of
@@ -61,33 +64,39 @@ def main(argv: Sequence[str] | None = None) -> int:
         echo(f"no JPEG or PNG in {arguments.photos}", file=sys.stderr)
         return 2
     try:
-        _download_model()
         return asyncio.run(
-            _run_demo({path.name: path.read_bytes() for path in images}, keep_serving=not arguments.exit)
+            _run_demo(
+                {path.name: path.read_bytes() for path in images}, _choose_encoder(), keep_serving=not arguments.exit
+            )
         )
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 0
 
 
-def _download_model() -> None:
-    """Download the preset unless it is cached. Raises `SystemExit` if that fails."""
+def _choose_encoder() -> str:
+    """Download the preset and return its name, or fall back to the bundled model."""
     from ...encoder.hub.preset_download import fetch_preset  # Deferred because the Hub's client is slow to import.
 
     try:
         with show_progress(DINOV2_SMALL) as on_progress:
             fetch_preset(PRESETS[DINOV2_SMALL], on_progress)
     except EdgeCacheError as error:
-        raise SystemExit(escape_controls(f"The demo needs {DINOV2_SMALL}: {error}")) from None
+        echo(f"{DINOV2_SMALL} is unavailable: {error}")
+        if find_spec("torch") is None:
+            raise SystemExit(f"The bundled {TINY} needs torch: {install_command('encoder')}") from None
+        echo(f"Using the bundled {TINY} instead.")
+        return TINY
+    return DINOV2_SMALL
 
 
-async def _run_demo(images: Mapping[str, bytes], *, keep_serving: bool) -> int:
+async def _run_demo(images: Mapping[str, bytes], encoder: str, *, keep_serving: bool) -> int:
     """Start the nodes, request every image from each node, print the results and return the exit status."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
     async with contextlib.AsyncExitStack() as stack:
-        echo(f"Starting {len(NAMES)} nodes with {DINOV2_SMALL} ...", flush=True)
-        urls = await stack.enter_async_context(_run_nodes())
+        echo(f"Starting {len(NAMES)} nodes with {encoder} ...", flush=True)
+        urls = await stack.enter_async_context(_run_nodes(encoder))
         clients = [await stack.enter_async_context(Client(url)) for url in urls]
         await _wait_for_cluster(clients)
         echo(f"The nodes found each other over mDNS. {NAMES[0]} encodes; the others receive only the digest.\n")
@@ -103,7 +112,7 @@ async def _run_demo(images: Mapping[str, bytes], *, keep_serving: bool) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _run_nodes() -> AsyncIterator[list[str]]:
+async def _run_nodes(encoder: str) -> AsyncIterator[list[str]]:
     """Run the nodes in a private cluster with temporary data directories, and yield their URLs."""
     cluster = f"demo-{secrets.token_hex(4)}"
     with tempfile.TemporaryDirectory(prefix="edgecache-demo-") as data:
@@ -112,7 +121,7 @@ async def _run_nodes() -> AsyncIterator[list[str]]:
             for index, name in enumerate(NAMES):
                 address = FIRST_ADDRESS if index == 0 and await _is_free(FIRST_ADDRESS) else "127.0.0.1:0"
                 flags = ("--listen", address, "--peer-listen", "127.0.0.1:0", "--data-dir", f"{data}/{name}")
-                model = ("--encoder", DINOV2_SMALL) if index == 0 else ("--no-encoder",)
+                model = ("--encoder", encoder) if index == 0 else ("--no-encoder",)
                 processes.append(await _spawn("--name", name, "--cluster", cluster, "--replicas", "1", *flags, *model))
             yield [await _read_ready_url(process) for process in processes]
         finally:

@@ -32,7 +32,6 @@ from .helpers import CODECS, ENCODER, KEY, OTHER_KEY, random_features, repetitiv
         (np.ones((1, 2, 3), np.float32), r"shape \(1, 2, 3\): expected \(tokens, width\)"),
         (np.ones((), np.float32), r"shape \(\): expected \(tokens, width\)"),
         (np.ones((2, 2), np.complex64), "type complex64"),
-        (np.ones((2, 2), np.complex64), "type complex64"),
         (np.full((2, 2), "1"), "type <U1"),
         (np.ones((0, 4), np.float32), r"shape \(0, 4\)"),
         (np.ones((4, 0), np.float32), r"shape \(4, 0\)"),
