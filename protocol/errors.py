@@ -34,6 +34,10 @@ class NotSearchable(InvalidValue):
     """An entry that no search can return was given a label."""
 
 
+class TooManyLabels(EdgeCacheError):
+    """An image that has the maximum number of labels was given another."""
+
+
 class RemoteProtocolError(EdgeCacheError):
     """A peer violated the protocol. The node closes that connection, counts the error and continues."""
 

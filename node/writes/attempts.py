@@ -31,7 +31,11 @@ class WriteAttempts:
         names: Sequence[bytes],
         fence: Fence | None,
         deleted_by: str | None = None,
+        *,
+        is_conditional: bool = False,
     ) -> None:
+        """A write that `is_conditional` is not repeated once it has lost."""
+        self._attempts_max = 1 if is_conditional else ATTEMPTS
         self._order = order
         self._requests = requests
         self._wall = wall
@@ -55,7 +59,7 @@ class WriteAttempts:
         # See `test_write_finishes_although_each_try_outlasts_its_fence`.
         attempts = int(fence is not None and self._requests.was_interrupted(fence.request, names))
         write = None
-        while names and attempts < ATTEMPTS:
+        while names and attempts < self._attempts_max:
             try:
                 write = order.issue(names, self._wall(), by, fence)
             except FenceExpired:
@@ -70,7 +74,7 @@ class WriteAttempts:
             # Two writes with the same stamp cancel each other, so neither has won.
             tied = [name for name in names if order.tombstones.get(name) == write.stamp + 1]
             attempts += not tied
-            if tied and by is None and attempts == ATTEMPTS - 1:
+            if tied and by is None and attempts == self._attempts_max - 1:
                 names = tied
 
     def observe(self, write: OrderedWrite, responses: Sequence[Applied | None]) -> Sequence[bytes]:

@@ -117,6 +117,20 @@ class _Trial:
         sighting = ImageLabel(camera="door", time=1 + self._now() / 1000)
         await self.nodes[1].labels.add(self._rng.choice(self._entries[:LABELED]), sighting)
 
+    async def label_together(self) -> None:
+        """Give an image a first and a second label from every device at once, and check that it has them all."""
+        entry = self._entries[-1]
+        names: set[str] = set()
+        for folder in "photos", "backup":
+            labels = {node: ImageLabel(f"{folder}/{node.name}.jpg") for node in self.nodes}
+            await asyncio.gather(*(node.labels.add(entry, label) for node, label in labels.items()))
+            names.update(label.name for label in labels.values())
+        for node in self.nodes:
+            found = await node.labels.get_many([entry.key.digest], MODEL, LookupScope.CLUSTER, WATCH_S)
+            if lost := names.difference(label.name for label in found.get(entry.key.digest) or ()):
+                self._problems.append(f"{node.name} lacks the concurrent label {min(lost)}")
+        self._events["concurrent label"] += len(names)
+
     # Operations
 
     async def _watch(self, name: str, operation: Callable[[Node, LabelQuery | None], Awaitable[_Result]]) -> None:
@@ -160,6 +174,7 @@ class _Trial:
 
 
 async def _rewrite(trial: _Trial) -> None:
+    await trial.label_together()
     trial.repeat(trial.overwrite)
     trial.repeat(trial.extend_sighting)
 

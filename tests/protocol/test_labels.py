@@ -33,6 +33,7 @@ def test_close_sightings_of_one_camera_merge():
     assert merged == [ImageLabel("x"), labels[4], ImageLabel("", "a", 100, 150), labels[3]]
 
 
-def test_oldest_labels_are_dropped():
+def test_label_never_displaces_another():
     labels = [ImageLabel("", "a", at, at) for at in range(100, 3000, 100)]
-    assert reduce(merge_labels, labels, []) == labels[::-1][:LABELS_MAX]
+    assert reduce(merge_labels, labels, []) == labels[::-1]
+    assert len(labels) > LABELS_MAX

@@ -16,13 +16,15 @@ from urllib.parse import quote
 from ....protocol.errors import EdgeCacheError, InvalidValue
 from ....protocol.features import Features, Source
 from ....protocol.keys import EncoderIdentity, FeatureKey, format_digest
-from ....protocol.labels import URI_CHARS_MAX, create_label
+from ....protocol.labels import LABELS_MAX, URI_CHARS_MAX, create_label
+from ....protocol.problems import ProblemCode
 from ...arguments import get_encoder_arguments
 from ...client import get_core
 from ...errors import Refused, Unreadable
 from ...images.capture_time import choose_label_time
 from ..support.concurrency import RetryPolicy
 from ..support.device_id import claim_device_id
+from ..support.formatting import warn
 from ..support.windows_paths import quote_windows_path
 
 if TYPE_CHECKING:
@@ -95,8 +97,11 @@ class Labeler:
         uri = uri if len(uri) <= URI_CHARS_MAX else ""
         return create_label(path, "", choose_label_time(path, captured), time.time(), uri, self._device)
 
-    async def label(self, image: Features | bytes, path: str, captured: datetime | None) -> None:
-        """Label `image` with its file. Raises `Unreadable`, which affects only this file, on failure."""
+    async def label(self, image: Features | bytes, path: str, captured: datetime | None) -> bool:
+        """Label `image` with its file. If the image has no room for another label, warn and return False.
+
+        Raises `Unreadable`, which affects only this file, on any other failure.
+        """
         try:
             label = self._create_label(path, captured)
             if (
@@ -104,11 +109,15 @@ class Labeler:
                 and image.source is not Source.ENCODER
                 and await self._is_stored(image.key, label)
             ):
-                return
+                return True
             key = image.key if isinstance(image, Features) else image
             await self._retry.run(lambda: get_core(self._cache).send_label(key, label))
         except (InvalidValue, Refused) as error:
-            raise Unreadable(path, f"cached, but not labeled: {error}") from None
+            if not isinstance(error, Refused) or error.code is not ProblemCode.TOO_MANY_LABELS:
+                raise Unreadable(path, f"cached, but not labeled: {error}") from None
+            warn(f"{path}: cached, but not labeled, because the same image already has {LABELS_MAX} labels")
+            return False
+        return True
 
     async def _is_stored(self, key: FeatureKey, label: ImageLabel) -> bool:
         if self._listing is None:

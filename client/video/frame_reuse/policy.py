@@ -281,6 +281,13 @@ class ReusePolicy(Generic[_T]):
         self._threshold.learn(distances[compared], cosines, is_check=decision.is_check)
         self._add_key_frame(new, features.nbytes)
 
+    def discard(self, is_unwanted: Callable[[_T], bool]) -> None:
+        """Stop reusing the key frames whose values `is_unwanted` selects."""
+        kept = [key for key in self._key_frames if not is_unwanted(key.value)]
+        if len(kept) < len(self._key_frames):
+            self._key_frames = deque(kept, maxlen=KEY_FRAMES)
+            self._last_comparison = None
+
     def reset(self) -> None:
         """Discard the key frames and the learned threshold. Call this when the encoder changes."""
         self._key_frames.clear()

@@ -50,7 +50,7 @@ _PROBLEMS = {
     403: "The Host or Origin header is foreign, the user or token is not permitted this, or HTTPS is required",
     404: "No node holds the features, or the encoder is unknown",
     406: "The Accept header matches no supported media type",
-    409: "Another encoder version is current, or the feature dimension does not match",
+    409: "Another encoder version is current, the feature dimension does not match, or the image has too many labels",
     412: "The fence has expired; send the write again with a new one",
     413: "The body, the image's pixel count or the response exceeds its limit",
     415: "The media type is not supported",

@@ -24,6 +24,7 @@ from ....protocol.errors import (
     InvalidValue,
     NotSearchable,
     StaysHere,
+    TooManyLabels,
     UndecodableImage,
     UnsupportedImage,
 )
@@ -60,6 +61,7 @@ _PROBLEM_BY_ERROR: dict[type[Exception], tuple[int, ProblemCode]] = {
     UnknownEncoder: (404, ProblemCode.UNKNOWN_ENCODER),
     StaleVersion: (409, ProblemCode.STALE_VERSION),
     DimensionMismatch: (409, ProblemCode.DIMENSION_MISMATCH),
+    TooManyLabels: (409, ProblemCode.TOO_MANY_LABELS),
     FenceExpired: (412, ProblemCode.FENCE_EXPIRED),
     ImageTooLarge: (413, ProblemCode.TOO_LARGE),
     UnsupportedImage: (415, ProblemCode.UNSUPPORTED_FORMAT),

@@ -273,3 +273,13 @@ async def test_bare_date_in_until_names_the_next_date(run, names, command):
     assert (await run(*command, "--until", "2024-12-31"))[2].count("use --until 2025-01-01\n") == 1
     for other in "2024-12-31T00:00", "1735603200", "7d", "2024-02-30", "9999-12-31":
         assert "use --until" not in (await run(*command, "--until", other))[2]
+
+
+async def test_put_names_the_copy_that_it_could_not_label_and_succeeds(run, names):
+    for number in range(17):
+        write(f"copies/{number}.jpg", "\0same")
+    status, _, errors = await run("put", "--label", "copies")
+    labeled = set(await names()).difference(FILES)
+    (missing,) = {f"copies/{number}.jpg" for number in range(17)} - labeled
+    assert (status, errors.count("not labeled")) == (0, 1)
+    assert f"{missing}: cached, but not labeled" in errors

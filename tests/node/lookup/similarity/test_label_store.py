@@ -7,9 +7,10 @@ import pytest
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.peers.inconclusive import InconclusiveMiss
 from edgecache.node.writes.batches import PutResult
+from edgecache.protocol.errors import TooManyLabels
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.label_records import record_key
-from edgecache.protocol.labels import ImageLabel
+from edgecache.protocol.labels import LABELS_MAX, ImageLabel
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -63,3 +64,17 @@ async def test_silent_member_prevents_a_label_only_if_it_may_hold_earlier_ones()
         assert await node.labels.get_many(digests, ENCODER, LookupScope.CLUSTER, 1) == {}
         unlabeled = EncoderIdentity.declared("unlabeled", "1")
         assert await node.labels.get_many(digests, unlabeled, LookupScope.CLUSTER, 1) == {digests[0]: []}
+
+
+@in_virtual_time
+async def test_label_beyond_the_limit_is_refused_and_the_others_can_still_change():
+    async with LocalCluster() as cluster:
+        node, features = await start_with_features(cluster)
+        labels = [ImageLabel(f"{number}.jpg") for number in range(LABELS_MAX - 1)]
+        for label in *labels, ImageLabel("", "door", 10, 10), ImageLabel("", "door", 20, 20):
+            assert await node.labels.add(features, label)
+        for label in ImageLabel("another.jpg"), ImageLabel("", "door", 900, 900):
+            with pytest.raises(TooManyLabels):
+                await node.labels.add(features, label)
+        (found,) = (await node.labels.get_many([features.key.digest], ENCODER, LookupScope.LOCAL, 1)).values()
+        assert set(found) == {*labels, ImageLabel("", "door", 10, 20)}
