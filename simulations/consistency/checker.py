@@ -33,6 +33,7 @@ from .workload import IDLE_KEYS, KEYS, MODEL, Workload
 
 SETTLE_S = 60.0
 SMALL_QUEUE = 4
+DISK_WRITE_S = 0.002  # Otherwise, a crash would almost never fall between two steps of a durable put.
 
 
 def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -> dict[str, int]:
@@ -85,6 +86,7 @@ class HistoryChecker:
             seed=seed,
             has_cloud=bool(seed % 2),
             disk_bytes={self._rng.choice(devices): self._rng.choice([1, 8]) * DISK_BYTES},
+            disk_write_s=DISK_WRITE_S,
             remembers_peers=self._rng.random() < 0.75,
             remembers_versions=True,
             memory_bytes=memory_bytes,
@@ -175,7 +177,7 @@ class HistoryChecker:
                     encoders.add(None)
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:
-                    write.replicas.discard(device)
+                    write.excuse_loss([device])
 
     async def _check_settled(self, workload: Workload, faults: HistoryFaults, other_site: OtherSite) -> None:
         """Check every key on the healed cluster, and check that no file or object still contains a replaced value."""
@@ -219,6 +221,7 @@ class HistoryChecker:
         for excuse in history.list_settled_excuses():
             workload.skip(excuse)
         workload.events["check of a settled key"] += 1
+        workload.events["check of a durable key"] += history.find_durable_put() is not None
         workload.report(key, history.check_settled(values, orphans))
         return history.retainable(values)
 

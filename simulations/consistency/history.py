@@ -45,6 +45,16 @@ class RecordedWrite:
     """For a refused write, the devices that stopped before their disks had recovered."""
     replicas: set[int] = field(default_factory=set)
     """The devices that stored the value and have had no excuse to lose it."""
+    is_written_ahead: bool = False
+    """Whether this put was sent as durable, acknowledged or not, and none of its `recipients` may have lost it."""
+    recipients: set[int] = field(default_factory=set)
+    """The devices to which a client has sent this put."""
+
+    def excuse_loss(self, devices: Collection[int]) -> None:
+        """Allow `devices` to lose the value, even if they have synced it."""
+        self.replicas.difference_update(devices)
+        if not self.recipients.isdisjoint(devices):
+            self.is_written_ahead = False
 
     @property
     def is_forgotten(self) -> bool:
@@ -117,7 +127,17 @@ class History:
                 return f"stale read: the settled cluster returns ({source}) after ({next(self._successors(source))})"
         if None in values and is_put_held:
             return f"lost write: no device returns ({expected})"
+        if None in values and (durable := self.find_durable_put()) is not None:
+            return f"lost write: a device returns neither ({durable}) nor any of the durable puts after it"
         return None
+
+    def find_durable_put(self) -> RecordedWrite | None:
+        """Return the last durable put if only durable puts can have replaced it, so that its key must have a value."""
+        puts = (write for write in reversed(self.writes) if write.is_durable and write.value is not None)
+        if (last := next(puts, None)) is None or last.coordinator not in last.replicas:
+            return None
+        rivals = (write for write in self.writes if not write.is_fill and not write.precedes(last))
+        return last if all(write.is_written_ahead for write in rivals) else None
 
     def list_settled_excuses(self) -> list[str]:
         """Return the checks that `check_settled` cannot make for this key."""

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from ..peer_selector import PeerSelector
     from .lease_coordinator import LeaseCoordinator
 
-# A holder renews its lease at this interval. The lease lasts three times as long, which is how long a hung or dead holder
-# delays the others.
+# A holder renews its lease at this interval. The lease lasts three times as long, which is how long a hung or dead
+# holder delays the others.
 RENEWAL_S = 2.0
 CLAIM_TIMEOUT_S = 2.0
 # A waiter polls, because `Await` makes the owner watch the holder, and 0.11.0 then revokes its lease after any stall.

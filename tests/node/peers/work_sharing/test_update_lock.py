@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
+from edgecache.compat import aio
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.peers.work_sharing.lease_table import lock_name
 from edgecache.node.peers.work_sharing.update_lock import HeldLease, UpdateLock
@@ -123,7 +124,7 @@ async def test_killed_holder_delays_the_others_only_until_its_lease_expires(monk
         _, holder, other, _ = site.order
         killed, _ = await site.stall(holder, "killed", "lookup", "fetch", monkeypatch)
         await site.fleet.kill(holder)
-        assert await asyncio.wait_for(site.label(other, "later"), 7)
+        assert await aio.wait_for(site.label(other, "later"), 7)
         killed.cancel()
         await site.assert_labels("earlier", "later")
 
