@@ -114,13 +114,16 @@ class HistoryChecker:
             other_site = OtherSite(self._fleet, workload, faults, self._rng)
             await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)
-            for _ in range(rounds):
+            for number in range(rounds):
                 first_write = len(workload.writes)
                 if self._fleet.has_cloud and (not other_site.uploads or self._rng.random() < 0.5):
                     await other_site.upload_after_a_clear()
                 load = spawn(workload.generate())
                 await asyncio.sleep(3)
                 chosen = self._rng.sample(names, min(len(names), self._rng.randint(1, 2)))
+                # Only a full restart can lose a durable value, and too few seeds would draw one.
+                if number == 0 and self._seed % 5 == 2 and "full restart" in set(names).difference(chosen):
+                    chosen[0] = "full restart"
                 await asyncio.gather(*map(faults.inject, chosen))
                 await asyncio.sleep(self._rng.uniform(0, 8))
                 load.cancel()
