@@ -52,7 +52,7 @@ class NumberedEncoder(SimulatedEncoder):
         return _to_array(image)
 
 
-def pack_exactly(array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float) -> payloads.Payload:
+def pack_exactly(array: NDArray[np.float32], key: FeatureKey, **options: object) -> payloads.Payload:
     return payloads.encode(array, key, exact=True)
 
 

@@ -31,6 +31,7 @@ from ...protocol import payload as payloads
 from ...protocol import shared_memory
 from ...protocol.errors import EncoderBusy, UndecodableImage
 from ...protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from ...protocol.notes import EMPTY_NOTE, Note
 from ...protocol.payload import Codec, EntryVersion, Payload, read_entry_version
 from ...protocol.phases import Phase, describe_phase
 from ...protocol.quantization import CODE_MAX
@@ -124,10 +125,12 @@ class FeatureModel:
         array[0] *= np.float32(self._first_scale(digest))
         return array
 
-    def pack(self, array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float = 0.0) -> Payload:
+    def pack(
+        self, array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float = 0.0, note: Note = EMPTY_NOTE
+    ) -> Payload:
         """Return the payload for `key` by patching a template, which saves 2 ms of quantization.
 
-        The `array` argument is ignored. The result equals `payload.encode(self.array(key.digest), key)`.
+        `array` and `note` are ignored. The result equals `payload.encode(self.array(key.digest), key)`.
         """
         shape = self._shape_of(key.digest)
         if shape not in self._templates:

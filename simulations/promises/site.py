@@ -31,7 +31,7 @@ def payload_for(key: FeatureKey) -> Payload:
     return frame_payload(key, int.from_bytes(key.digest[:4], "little"))
 
 
-def _pack(array: NDArray[np.float32], key: FeatureKey, *, min_fidelity: float) -> Payload:
+def _pack(array: NDArray[np.float32], key: FeatureKey, **options: object) -> Payload:
     return payload_for(key)
 
 

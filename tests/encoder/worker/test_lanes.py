@@ -10,6 +10,7 @@ from edgecache.common import system
 from edgecache.encoder.worker import process, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, UndecodableImage
+from edgecache.protocol.noted_arrays import get_note
 
 from tests import forks
 from tests.cluster import wait_until
@@ -17,7 +18,8 @@ from tests.cluster import wait_until
 ENCODER = """
 import os, pathlib, time
 import numpy as np
-from edgecache.encoder.allotment import limit_threads, raise_if_canceled
+from edgecache.encoder.allotment import limit_threads, raise_if_canceled, report_progress
+from edgecache.protocol.noted_arrays import ANY_TOKENS, attach_note
 from edgecache.protocol.errors import UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity
 
@@ -42,6 +44,16 @@ class Encoder:
         if action == "bad":
             return [UndecodableImage("bad, as ordered")]
         return [np.array([[len(name), limit_threads(99)]], np.float32)]
+
+class Tiled(Encoder):
+    shape = (ANY_TOKENS, 2)
+
+    def encode_batch(self, images):
+        (image,) = images
+        super().encode_batch([image + b"-first"])
+        report_progress()
+        super().encode_batch([image + b"-second"])
+        return [attach_note(np.ones((len(image), 2), np.float32), {"grid": image.decode()})]
 """
 
 
@@ -144,3 +156,12 @@ async def test_responses_to_other_images_do_not_extend_the_timeout(monkeypatch):
             await started.receive()
     finally:
         await started.kill()
+
+
+async def test_each_tiled_image_has_its_own_length_and_note():
+    encoder = EncoderWorker("module:lanes:Tiled", threads=2)
+    try:
+        results = await asyncio.gather(encoder.encode(b"pass a"), encoder.encode(b"pass long"))
+    finally:
+        await encoder.close()
+    assert [(len(each), get_note(each)) for each in results] == [(6, {"grid": "pass a"}), (9, {"grid": "pass long"})]
