@@ -1,7 +1,7 @@
 """Lets a timeout see the transfers that run below it, so that it limits silence instead of the total time.
 
 Transfers report to the `TransferProgress` in their context, which tasks inherit. The layers between a request and its
-sockets therefore pass nothing along.
+sockets therefore pass nothing along. A tiled encoder reports its progress in the same way.
 """
 
 from __future__ import annotations

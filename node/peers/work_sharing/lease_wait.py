@@ -14,6 +14,11 @@ from ..cost_model import ENCODE_DEFAULT_S
 DUPLICATE_SPEEDUP_MIN = 2.0
 
 
+def is_duplicate_faster(due_s: float, encode_s: float | None, encoded_s: float) -> bool:
+    """Return whether a local encode would finish much sooner than the holder's. See `lease_wait_s`."""
+    return encode_s is not None and due_s > DUPLICATE_SPEEDUP_MIN * (encode_s - encoded_s)
+
+
 def lease_wait_s(due_s: float, encode_s: float | None, *, elapsed_s: float, encoded_s: float = 0.0) -> float:
     """Return how long to wait for features that should arrive in `due_s`, or 0 to encode them locally.
 
@@ -24,7 +29,7 @@ def lease_wait_s(due_s: float, encode_s: float | None, *, elapsed_s: float, enco
         elapsed_s: The age of the request.
         encoded_s: How long the local encode has been running.
     """
-    if encode_s is not None and due_s > DUPLICATE_SPEEDUP_MIN * (encode_s - encoded_s):
+    if is_duplicate_faster(due_s, encode_s, encoded_s):
         return 0.0
     wait_s = (ENCODE_DEFAULT_S if encode_s is None else LEASE_FACTOR * encode_s) - elapsed_s
     return wait_s if due_s <= wait_s else 0.0

@@ -70,6 +70,8 @@ class Estimate:
     """Whether the worker knows its speed. If not, it may still have to load its model."""
     is_trial: bool
     """Whether the estimate is optimistic because the encoder or the link lacks a recent measurement."""
+    is_tiled: bool = False
+    """Whether the encoder reports its progress, so that it is never late while it advances."""
 
     @property
     def has_free_lane(self) -> bool:
@@ -181,6 +183,13 @@ class OfferTable:
         if not self._assignments[worker]:
             del self._assignments[worker]
 
+    def advanced_at(self, assignment: Assignment) -> float:
+        """Return when the tiled encoder that has received an image was last known to advance."""
+        entry = self._offers.get((assignment.estimate.node, assignment.load.encoder))
+        if entry is None or entry.offer.silent_s is None or assignment.uploaded_at is None:
+            return -math.inf
+        return entry.received_at - entry.offer.silent_s
+
     def fastest_upload_s(self, nbytes: int, since: float) -> float:
         """Return the time for `nbytes` on the best link that was measured after `since`, or infinity."""
         recent = [sample.seconds_per_byte for sample in self._uploads.values() if sample.taken_at > since]
@@ -220,6 +229,7 @@ class OfferTable:
             has_room=bulk_count < BULK_ROUNDS_MAX * offer.lanes and not uploading_bytes,
             is_timed=offer.encode_s is not None,
             is_trial=offer.encode_s is None or is_link_trial,
+            is_tiled=offer.silent_s is not None,
         )
 
     def _estimate_upload(self, now: float, node: NodeId, nbytes: int, round_s: float) -> tuple[float, bool]:

@@ -124,6 +124,8 @@ def late_at(assignment: Assignment, fastest_upload_s: float) -> float:
     estimate = assignment.estimate
     if assignment.uploaded_at is None:
         return assignment.started_at + LATE_UPLOAD_FACTOR * fastest_upload_s + LATE_BULK_S
+    if estimate.is_tiled:  # Its images differ too much in time to be late. It is replaced once it stops advancing.
+        return math.inf
     allowed_s = LATE_FACTOR * (estimate.finish_s - estimate.upload_s)
     if assignment.load.is_bulk:
         return assignment.uploaded_at + allowed_s + LATE_BULK_S
@@ -131,8 +133,8 @@ def late_at(assignment: Assignment, fastest_upload_s: float) -> float:
 
 
 def take_back_at(assignment: Assignment, local: Estimate) -> float:
-    """Return the time at which to hedge locally, or infinity if the local encoder is busy or unmeasured."""
-    if not (local.has_free_lane and local.is_timed):
+    """Return the time at which to hedge locally, or infinity if the local encoder is busy, unmeasured or tiled."""
+    if local.is_tiled or not (local.has_free_lane and local.is_timed):
         return math.inf
     if assignment.estimate.is_trial and not assignment.load.is_bulk:
         return assignment.started_at

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 from edgecache.common import system
+from edgecache.common.transfer_progress import TransferProgress
 from edgecache.encoder.worker import process, worker
 from edgecache.encoder.worker.worker import EncoderWorker
 from edgecache.protocol.errors import DeadlyImage, UndecodableImage
@@ -165,3 +166,24 @@ async def test_each_tiled_image_has_its_own_length_and_note():
     finally:
         await encoder.close()
     assert [(len(each), get_note(each)) for each in results] == [(6, {"grid": "pass a"}), (9, {"grid": "pass long"})]
+
+
+async def test_progress_reaches_the_caller_and_restarts_the_timeout(monkeypatch):
+    encoder = EncoderWorker("module:lanes:Tiled", threads=2)
+    loop, progress = asyncio.get_running_loop(), TransferProgress()
+    clock, skipped_s = loop.time, 0.0
+    monkeypatch.setattr(loop, "time", lambda: clock() + skipped_s)
+    try:
+        with progress.collect():
+            tiled = asyncio.create_task(encoder.encode(b"hold tiled"))
+        await wait_until(lambda: has_started("tiled-first"))
+        process_id = encoder.process_id
+        skipped_s += 0.6 * process.ENCODE_TIMEOUT_S
+        release("tiled-first")
+        await wait_until(lambda: progress.last_at() > clock())
+        skipped_s += 0.6 * process.ENCODE_TIMEOUT_S
+        release("tiled-second")
+        assert len(await tiled) == 10
+        assert encoder.process_id == process_id
+    finally:
+        await encoder.close()
