@@ -51,8 +51,8 @@ class Answer(NamedTuple):
 
 
 def load_guide(url, home):
-    """Run the guide's first two examples, except for the question. Without `url`, `cached` does nothing."""
-    first, native, *_ = re.findall(r"^```python\n(.*?)^```", (DOCS / "vlm.md").read_text(), re.M | re.S)
+    """Run the guide's two examples of `cached`, except for the question. Without `url`, `cached` does nothing."""
+    _, first, native, *_ = re.findall(r"^```python\n(.*?)^```", (DOCS / "vlm.md").read_text(), re.M | re.S)
     code = ast.Module(ast.parse(first).body[:-1] + ast.parse(native).body, [])
     become_new_user(home)
     if url:
