@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from ...protocol.conversion import PAIRS_MIN, Conversion
 from ...protocol.errors import ImageError, InvalidValue
+from ...protocol.noted_arrays import ANY_TOKENS
 from ..load import Encoder
 
 HELD_OUT_EVERY = 5
@@ -30,6 +31,8 @@ def fit(source: Encoder, target: Encoder, images: Sequence[bytes], min_cosine: f
         InvalidValue: If the token counts differ, too few images are readable, or any held-out image has a cosine
             similarity below `min_cosine`.
     """
+    if ANY_TOKENS in (source.shape[0], target.shape[0]):
+        raise InvalidValue("a vision-language model's image tokens cannot be converted: encode the images again")
     if source.shape[0] != target.shape[0]:
         raise InvalidValue(
             f"{source.identity} produces {source.shape[0]} tokens but {target.identity} produces {target.shape[0]}: "

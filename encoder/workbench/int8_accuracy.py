@@ -16,9 +16,11 @@ from ...protocol.pooling import normalize, pool_array, resolve_pooling
 from ..hub.model import resolve_model
 from ..models.embedding_encoder import EmbeddingEncoder
 from ..models.image_encoder import ImageEncoder, Tower
+from ..models.tiled_encoder import TiledEncoder
 from ..native.load import load_tower
 from ..native.recipes import FLOAT32
 from ..runtimes import Array
+from .time_limit import is_time_up
 
 DEFAULT_MINUTES = 2.0
 NEIGHBOR_IMAGES_MIN = 3  # Each of two images is always the other's nearest neighbor.
@@ -63,7 +65,7 @@ def measure_accuracy(
 
 
 def _compare(encoder: ImageEncoder, exact: Tower, files: Iterable[bytes], duration_s: float) -> Accuracy:
-    deadline = time.perf_counter() + duration_s
+    started = time.perf_counter()
     pooling = resolve_pooling(encoder.identity, encoder.shape[0])
     cosines: list[Array] = []
     embeddings = []
@@ -71,7 +73,7 @@ def _compare(encoder: ImageEncoder, exact: Tower, files: Iterable[bytes], durati
     unreadable = 0
     is_out_of_time = False
     for file in files:
-        if len(cosines) >= NEIGHBOR_IMAGES_MIN and time.perf_counter() > deadline:
+        if is_time_up(started, duration_s, len(cosines)):
             is_out_of_time = True
             break
         try:
@@ -80,14 +82,15 @@ def _compare(encoder: ImageEncoder, exact: Tower, files: Iterable[bytes], durati
             unreadable += 1
             continue
         actual = encoder.run_tower(pixels)
-        expected = exact(pixels[None])[0]
+        expected = encoder.connect(exact(pixels)) if isinstance(encoder, TiledEncoder) else exact(pixels[None])[0]
         if isinstance(encoder, EmbeddingEncoder):
             expected = encoder.head(expected)
         cosines.append((normalize(actual) * normalize(expected)).sum(axis=1))
         embeddings.append(pool_array(actual, pooling))
         exact_embeddings.append(pool_array(expected, pooling))
     same = count_same_neighbors(np.stack(embeddings), np.stack(exact_embeddings))
-    return Accuracy(len(cosines), unreadable, is_out_of_time, float(np.mean(cosines)), float(np.min(cosines)), same)
+    tokens = np.concatenate(cosines)
+    return Accuracy(len(cosines), unreadable, is_out_of_time, float(tokens.mean()), float(tokens.min()), same)
 
 
 def count_same_neighbors(actual: Array, expected: Array) -> int | None:

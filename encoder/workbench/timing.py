@@ -24,9 +24,8 @@ from ..runtimes.processor import get_processor_name
 from ..spec import Kind, Spec
 from .int8_accuracy import Accuracy
 from .model_cost import ENTRY_BYTES_MAX, ENTRY_BYTES_MIN, read_model_cost
+from .time_limit import is_time_up
 
-DEFAULT_DURATION_S = 20.0  # Long enough for a board without a fan to start throttling.
-RUNS_MIN = 3
 FILES_MAX = 32
 
 
@@ -81,10 +80,10 @@ def open_images(images: Path | None, count: int) -> Iterator[bytes]:
 
 
 def repeat_files(files: Sequence[bytes], count: int, duration_s: float) -> Iterator[bytes]:
-    """Cycle through `files` for `count` runs or `duration_s`, whichever ends first, but for at least `RUNS_MIN`."""
-    deadline = time.perf_counter() + duration_s
+    """Cycle through `files` for `count` runs or `duration_s`, whichever ends first."""
+    started = time.perf_counter()
     for done, file in enumerate(islice(cycle(files), count)):
-        if done >= RUNS_MIN and time.perf_counter() > deadline:
+        if is_time_up(started, duration_s, done):
             return
         yield file
 

@@ -17,6 +17,7 @@ from ..devices import CPU
 from ..runtimes import Array
 from ..worker.worker import EncoderWorker
 from . import timing
+from .time_limit import DEFAULT_DURATION_S, is_time_up
 
 _WARMUP_IMAGES = 3  # Their features also give the size of an entry.
 
@@ -70,12 +71,13 @@ async def _warm_up(worker: EncoderWorker, files: list[bytes], images: Path | Non
     """Return the features of the first few files that the encoder accepts. Raises `InvalidValue` if it accepts none."""
     samples = {}
     refusal = ""
+    started = time.perf_counter()
     for file in files:
         try:
             samples[file] = await worker.encode(file)
         except ImageError as error:
             refusal = str(error)
-        if len(samples) == _WARMUP_IMAGES:
+        if len(samples) == _WARMUP_IMAGES or is_time_up(started, DEFAULT_DURATION_S, len(samples)):
             break
     if samples:
         return samples

@@ -15,21 +15,23 @@ from . import lanes
 _MB, _GIB = 10**6, 1024**3
 _CORES = 4
 
-# The (tokens, dim) output of each model for a 224 × 224 image. The vision tower of SmolVLM-256M instead splits a 1,024
-# × 768 image into five crops, which take 1,070 GFLOP according to its configuration. That is 31 times ViT-B/16, and its
-# timings below are scaled accordingly.
+# The (tokens, dim) output of each model for a 224 × 224 image. SmolVLM-256M instead cuts a photograph into 13 tiles.
 MODELS: Mapping[str, tuple[int, int]] = MappingProxyType(
     {
         "clip-b32": (50, 768),
         "vit-s16": (197, 384),
         "vit-b16": (197, 768),
-        "smolvlm-256m": (320, 576),
+        "smolvlm-256m": (13 * 64, 576),
         "dinov2-small": (257, 384),
         "siglip-base": (197, 768),
         "siglip2-base": (197, 768),
     }
 )
 PRESET_MODELS = "dinov2-small", "siglip-base", "siglip2-base"
+VLM = "smolvlm-256m"
+# Its tower has the layers and the recipe of siglip2-base, but 1,024 patches instead of 196. With their attention, a
+# tile takes 6.1 times the multiplications.
+_VLM_WORK = 13 * 6.1
 
 
 class Source(NamedTuple):
@@ -65,10 +67,10 @@ class DeviceProfile:
     cores: int = _CORES
     """How many images the CPU encodes at once."""
     has_accelerator: bool = False
-    """Whether the models other than the presets run on a GPU or NPU, which takes one image at a time."""
+    """Whether the models other than the presets and `VLM` run on a GPU or NPU, which takes one image at a time."""
 
     def lanes(self, model: str) -> int:
-        return 1 if self.has_accelerator and model not in PRESET_MODELS else self.cores
+        return 1 if self.has_accelerator and model not in (*PRESET_MODELS, VLM) else self.cores
 
     def describe(self, model: str) -> dict[str, dict[str, Any]]:
         """Return the value and source of each figure that a simulation of `model` uses."""
@@ -107,7 +109,7 @@ def _estimates(*, encode: str, watts: str, disk: str, slowdown: float, presets: 
     notes = {
         **dict.fromkeys(MODELS, encode),
         **dict.fromkeys(PRESET_MODELS, presets),
-        "smolvlm-256m": "scaled from ViT-B/16 by operation count",
+        VLM: "the vision tower on the CPU, scaled from siglip2-base by operation count",
         "encode_watts": watts,
         "answer_ms": f"0.37 ms on a server core, times {slowdown:g}",
         "message_ms": f"0.05 ms on a server core, times {slowdown:g}",
@@ -132,7 +134,6 @@ _PROFILES = (
             "clip-b32": 0.25,
             "vit-s16": 0.26,
             "vit-b16": 0.99,
-            "smolvlm-256m": 31.0,
             **_spread_over_cores(565.4, 1561.8, 1465.8),
         },
         encode_watts=3.7,
@@ -155,7 +156,6 @@ _PROFILES = (
             "clip-b32": 0.107,
             "vit-s16": 0.113,
             "vit-b16": 0.43,
-            "smolvlm-256m": 13.3,
             **_RPI5_PRESETS_S,
         },
         encode_watts=5.5,
@@ -179,7 +179,6 @@ _PROFILES = (
             "clip-b32": 0.006,
             "vit-s16": 0.006,
             "vit-b16": 0.017,
-            "smolvlm-256m": 0.47,
             **_spread_over_cores(239.8, 1093.4, 727.2),
         },
         has_accelerator=True,
@@ -204,7 +203,6 @@ _PROFILES = (
             "clip-b32": 0.05,
             "vit-s16": 0.048,
             "vit-b16": 0.194,
-            "smolvlm-256m": 6.0,
             "dinov2-small": 0.051,
             "siglip-base": 0.145,
             "siglip2-base": 0.16,
@@ -231,7 +229,6 @@ _PROFILES = (
             "clip-b32": 0.0059,
             "vit-s16": 0.005,
             "vit-b16": 0.0115,
-            "smolvlm-256m": 0.36,
             **_RPI5_PRESETS_S,
         },
         has_accelerator=True,
@@ -252,7 +249,13 @@ _PROFILES = (
         | {"clip-b32": _MOBILECLIP, "vit-b16": _MOBILECLIP},
     ),
 )
-DEVICES: Mapping[str, DeviceProfile] = MappingProxyType({device.name: device for device in _PROFILES})
+
+
+def _add_vlm(device: DeviceProfile) -> DeviceProfile:
+    return replace(device, encode_s={**device.encode_s, VLM: round(_VLM_WORK * device.encode_s["siglip2-base"], 1)})
+
+
+DEVICES: Mapping[str, DeviceProfile] = MappingProxyType({device.name: _add_vlm(device) for device in _PROFILES})
 
 
 def get_device_profile(name: str) -> DeviceProfile:

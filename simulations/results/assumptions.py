@@ -9,6 +9,7 @@ from typing import Any
 from ...common.escaping import escape_controls
 from ..library import parse_share
 from ..machines.cloud import default_latency_ms
+from ..machines.devices import VLM
 from ..machines.links import LINKS
 from ..workloads.catalog import IDENTICAL_FILES
 
@@ -26,7 +27,10 @@ def describe_assumptions(runs: Sequence[Mapping[str, Any]]) -> str:
     others = {"0": "no other site", "1": "1 other site"}.get(sites, f"{sites} other sites")
     library = _list_choices(describe_library(run["library"]) for run in runs)
     helper = _list_choices(_describe_helper(run["helper_numbers"]) for run in runs)
-    return f"Assumed: {memory} of memory and {disk} per device{helper}; a cloud {cloud}, with {others} and {library}"
+    line = f"Assumed: {memory} of memory and {disk} per device{helper}; a cloud {cloud}, with {others} and {library}"
+    if any(run["model"] == VLM for run in runs):
+        line += f". The times of {VLM} are those of its vision tower, and exclude the language model."
+    return line
 
 
 def describe_identical_files(runs: Sequence[Mapping[str, Any]]) -> str:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import secrets
 import statistics
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 COUNT_MAX = 10_000
 SIDE = 224  # The input size of most encoders, in pixels.
 HITS_PER_IMAGE = 4
+ENCODING_S_MAX = 30.0  # For each node. A vision-language model can take minutes for one image.
 # The output shape of a ViT-B, used for synthetic features if the node has no encoder.
 SHAPE = (196, 768)
 NAME, VERSION = "edgecache/bench", "1"
@@ -76,7 +77,7 @@ class Latencies:
 
 
 async def bench(cache: Client, client_factory: Callable[[str], Client], count: int) -> Latencies:
-    """Benchmark the node behind `cache` with `count` images per tier, then delete their features.
+    """Benchmark the node behind `cache` with up to `count` images per tier, then delete their features.
 
     `client_factory` creates a client for the URL of another member.
 
@@ -112,25 +113,36 @@ async def _measure(
         latencies.note = f"no encoder is available ({refusal.detail}); used synthetic {SHAPE[0]} × {SHAPE[1]} features"
         await _measure_without_encoder(cache, count, latencies, created)
         return
-    for image in local_images:
+    first = len(created)
+    for image in _take_in_time(local_images):
         created.append(digest_of(image))
         await latencies.measure(lambda image=image: cache.encode(image))  # type: ignore[misc]
-    await _measure_hits(cache, latencies, [digest_of(image) for image in local_images], HITS_PER_IMAGE)
+    await _measure_hits(cache, latencies, created[first:], HITS_PER_IMAGE)
     peer_url = await _find_peer_url(cache)
     if peer_url is None:
         latencies.note = "peer latency was not measured: no other member is reachable over HTTP"
         return
+    first = len(created)
     async with client_factory(peer_url) as peer:
-        for image in peer_images:
+        for image in _take_in_time(peer_images):
             created.append(digest_of(image))
             try:
                 await peer.encode(image)
             except (Refused, NoNodeAnswers) as error:
                 latencies.note = f"peer latency was not measured: {error}"
                 return
-    await _measure_hits(cache, latencies, [digest_of(image) for image in peer_images], 1)
+    await _measure_hits(cache, latencies, created[first:], 1)
     if Source.PEER not in latencies.ms:
         latencies.note = "peer latency was not measured: this node has a replica of every entry"
+
+
+def _take_in_time(images: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield `images` until their consumer has taken `ENCODING_S_MAX`."""
+    deadline = time.monotonic() + ENCODING_S_MAX
+    for image in images:
+        yield image
+        if time.monotonic() >= deadline:
+            return
 
 
 async def _measure_without_encoder(cache: Client, count: int, latencies: Latencies, created: list[bytes]) -> None:
