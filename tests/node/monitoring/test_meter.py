@@ -48,6 +48,13 @@ def test_call_that_loaded_the_model_does_not_price_other_hits(slow: range, is_in
     assert 2.99 <= meter.savings.settle() <= 8.01  # Computing took 3 s, and loading 5 s.
 
 
+def test_entry_without_a_time_does_not_make_a_batch_an_outlier() -> None:
+    meter = RequestMeter({}.get)
+    for seconds in [1e-9] + [2.0] * 13:  # A note rounds the first to 0.
+        meter.on_hit(entry(1, seconds), Source.DISK)
+    assert meter.savings.settle() == pytest.approx(26)
+
+
 def test_expensive_minority_keeps_its_price() -> None:
     meter, rng = RequestMeter({}.get), np.random.default_rng(0)
     times_s = rng.choice([0.1, 0.1, 2.0], 1000) * rng.uniform(0.9, 1.1, 1000)
