@@ -1,13 +1,18 @@
 """The model's time, which a call sends with its lookups and claims."""
 
+from unittest.mock import MagicMock, Mock
+
 import edgecache
 import numpy as np
 import pytest
 from edgecache import SyncClient
+from edgecache.client.execution import ON_LOOP
 from edgecache.client.lookup_budget import RECENT_CALLS, AdaptiveTimeout, LookupBudget
+from edgecache.client.read_through import ReadThroughCache
 from edgecache.client.single_flight import ClaimRequest
 from edgecache.node.lookup.lookup import Lookup
 from edgecache.protocol import messages
+from edgecache.protocol.monitoring import compute_note
 
 from tests.spies import watch
 
@@ -56,3 +61,19 @@ def test_cached_function_sends_its_time_with_the_lookup_and_the_claim(url, monke
         embed("second")
     sent = [messages.ClientLookup(*lookups.call_args.args).model_ms, claims.call_args.kwargs["model_ms"]]
     assert sent == pytest.approx([100_000, 100_000], rel=0.2)
+
+
+@pytest.mark.parametrize(("compute_s", "model_s", "found"), [(100, None, 3), (0, None, 1), (100, 20, 1)])
+async def test_untimed_fetch_continues_while_entries_arrive_faster_than_they_were_computed(compute_s, model_s, found):
+    async def deliver_one(executor, request):
+        digest, *others = pending[len(requests) :]
+        requests.append(request)
+        request.hits[digest] = Mock(note=compute_note(compute_s))
+        if others:
+            request.hits.unanswered = frozenset(others)
+
+    pending, requests = [bytes([number]) * 32 for number in range(3)], []
+    cache = ReadThroughCache(Mock(run_with=deliver_one), MagicMock())
+    hits = await cache.find([*pending, bytes([9]) * 32], Mock(), LookupBudget(10, model_s), ON_LOOP)
+    assert list(hits) == pending[:found]
+    assert len(requests) == found
