@@ -35,6 +35,11 @@ def is_legacy_version(version: str) -> bool:
     return _LEGACY_VERSION.fullmatch(version) is not None
 
 
+def has_structure(version: str, structure: bytes) -> bool:
+    match = _VERSION.fullmatch(version)
+    return match is not None and match[1] == _spell(structure, 23)
+
+
 def describe_difference(own: str, other: str) -> str | None:
     """Return the parts in which two versions differ, or None if they are equal or belong to unrelated models."""
     ours, theirs = _VERSION.fullmatch(own), _VERSION.fullmatch(other)

@@ -13,6 +13,7 @@ import pytest
 import torch
 import transformers
 from edgecache.client.integrations import model_cache, statistics
+from edgecache.client.integrations.torch_modules import call as module_call
 from torch import nn
 
 from tests.client.integrations.fake_client import FakeClient, settled
@@ -309,6 +310,37 @@ def test_direct_call_returns_all_tower_outputs() -> None:
         with torch.no_grad():
             assert model.get_image_features(**image_inputs("paligemma", [CAT])).last_hidden_state is not None
         settled()
+
+
+@pytest.mark.parametrize("kind", ["smolvlm", "llava", "paligemma"])
+def test_direct_call_also_serves_generate(kind) -> None:
+    client, images = FakeClient(), [CAT, DOG]
+    job = edgecache.cached(tiny(kind), client=client)
+    with torch.no_grad():
+        job.get_image_features(**image_inputs(kind, images))
+    settled()
+    kiosk, plain = edgecache.cached(tiny(kind), client=client), tiny(kind)
+    assert torch.equal(
+        generate_logits(kiosk, model_inputs(plain, images)), generate_logits(plain, model_inputs(plain, images))
+    )
+    generate_logits(kiosk, model_inputs(plain, [DOG]))
+    assert edgecache.cache_info(kiosk).misses == 0
+    assert edgecache.cache_info(kiosk).hits > 0
+
+
+@pytest.mark.parametrize("options", [{}, {"name": "guide", "version": "1"}])
+@pytest.mark.parametrize(("first", "second"), [("bfloat16", "float32"), ("float32", "float16"), ("float32", "float32")])
+def test_model_that_is_cached_only_in_another_dtype_is_reported(first, second, options, tmp_path, caplog) -> None:
+    client = FakeClient()
+    tiny("llava").save_pretrained(tmp_path)
+    for dtype, images in (first, [CAT, DOG]), (second, [CAR, DOG]):
+        module_call._own_versions.clear()
+        model = transformers.AutoModelForImageTextToText.from_pretrained(tmp_path, dtype=dtype)
+        prompt = model_inputs(model, images)
+        generate_logits(edgecache.cached(model, client=client, **options), prompt)
+    warnings = [record.getMessage() for record in caplog.records if record.name.startswith("edgecache")]
+    assert len(warnings) == (first != second)
+    assert all(f"in the dtype torch.{first}" in warning for warning in warnings)
 
 
 def test_compiled_graph_bypasses_the_cache(monkeypatch) -> None:
