@@ -28,7 +28,8 @@ def main():
     parser.add_argument("--version", default="1", help="change this whenever the embeddings change")
     arguments = parser.parse_args()
 
-    @edgecache.cached(name=arguments.model, version=arguments.version)
+    # The name identifies the model, so a device that lacks its directory still hits.
+    @edgecache.cached(name=arguments.model, version=arguments.version, ignore="arguments.model")
     def embed(path):
         processor, model = load_model(arguments.model)
         with Image.open(path) as image:

@@ -20,7 +20,7 @@ def decorator(client, **options):
 
 def define(client, **options):
     counter = itertools.count(10**9)
-    return decorator(client, **options)(lambda *_: next(counter) - 10**9 + 0.5)
+    return decorator(client, ignore="counter", **options)(lambda *_: next(counter) - 10**9 + 0.5)
 
 
 @pytest.mark.slow
@@ -52,7 +52,7 @@ def test_is_cached_stores_nothing(cache, photos):
 async def test_operations_of_an_async_function_are_awaited(cache):
     counter = itertools.count()
 
-    @decorator(cache)
+    @decorator(cache, ignore="counter")
     async def count(text):
         return next(counter)
 
