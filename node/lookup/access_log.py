@@ -22,7 +22,7 @@ from pathlib import Path
 
 from ...common.bounded_dict import BoundedDict
 from ...common.escaping import csv_cell
-from ...protocol.function_encoders import holds_calls
+from ...protocol.function_encoders import FIRST_ORIGIN_DIGEST, holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
 from ...protocol.payload import PAYLOAD_BYTES_MAX, Payload
 from ..tiers.memory import arena
@@ -103,7 +103,7 @@ class AccessRecorder:
         A new secret gets no row. Its memory is added to the size of the next result, so that a replay accounts for it.
         """
         key = payload.key
-        if not holds_calls(key.encoder):
+        if not holds_calls(key.encoder) or key.digest == FIRST_ORIGIN_DIGEST:
             return
         if not is_request(key.encoder, payload):
             self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)

@@ -8,6 +8,7 @@ Lookups of other entries are bookkeeping:
 - The secret that a cached function with arguments besides its image reads first, to derive the result's digest
   (`client/integrations/plain_functions/sealing.py`). Secrets and results share an encoder, but only results record an
   inference time.
+- The record of a cached function's first origin, which shares that encoder. Clients locate it before they read it.
 """
 
 from __future__ import annotations

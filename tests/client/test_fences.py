@@ -52,7 +52,7 @@ def test_delete_during_a_computation_wins_and_the_next_computation_is_stored(cac
 def test_clear_during_a_cached_call_wins_and_the_next_call_is_stored(cache, user):
     name, calls = os.urandom(8).hex(), []
 
-    @edgecache.cached(name=name, version="1", client=cache)
+    @edgecache.cached(name=name, version="1", client=cache, ignore="calls")
     def model(text):
         if not calls:
             user.clear(f"function:{name}")
@@ -85,7 +85,7 @@ def test_expired_write_has_no_effect(cache, monkeypatch):
 def test_fill_whose_miss_was_evicted_does_not_undo_a_delete(cache, user, monkeypatch):
     monkeypatch.setattr(read_through, "MISSES_MAX", 4)
 
-    @edgecache.cached(name=(name := os.urandom(8).hex()), version="1", client=cache)
+    @edgecache.cached(name=(name := os.urandom(8).hex()), version="1", client=cache, ignore="calls")
     def model(text):
         calls.append(text)
         if calls == ["slow"]:

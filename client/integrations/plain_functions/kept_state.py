@@ -28,6 +28,8 @@ class KeptState(NamedTuple):
     """They receive something that depends on an argument, as in `self.previous = frame`."""
     containers: frozenset[str]
     """They are not used like a memo, as in `previous[camera] = frame` or `ids[name] = len(ids)`."""
+    written: frozenset[str]
+    """The function assigns them or their items in any way."""
 
 
 @functools.lru_cache(CACHE_ENTRIES_MAX)
@@ -36,7 +38,7 @@ def find_kept_state(code: CodeType) -> KeptState:
     count += bool(code.co_flags & inspect.CO_VARARGS) + bool(code.co_flags & inspect.CO_VARKEYWORDS)
     # The parameters on which each local variable depends.
     sources = {name: {name} for name in code.co_varnames[:count] if name not in ("self", "cls")}
-    assigned, containers, evicted = set(), set(), set()
+    assigned, containers, evicted, written = set(), set(), set(), set()
     carried: set[str] = set()  # From the earlier parts of a conditional expression, or of an unpacked value.
     may_be_skipped_until = 0
     for statement in list_statements(code):
@@ -44,6 +46,8 @@ def find_kept_state(code: CodeType) -> KeptState:
         used = carried | _list_sources(statement, sources)
         containers.update(_list_surveyed(statement))
         evicted.update(_list_owners(statement, _EVICTIONS))
+        if last.op in (Op.STORE_GLOBAL, Op.STORE_LOCAL, Op.STORE_ATTRIBUTE):
+            written.add(f".{last.argument}" if last.op is Op.STORE_ATTRIBUTE else last.argument)
         if last.op is Op.STORE_LOCAL and last.argument not in code.co_freevars:
             sources.setdefault(last.argument, set()).update(used)
         elif last.op is Op.DISCARD and statement[0].op is Op.LOCAL and statement[0].argument not in ("self", "cls"):
@@ -53,6 +57,7 @@ def find_kept_state(code: CodeType) -> KeptState:
         elif last.op is Op.STORE_ATTRIBUTE and used:
             assigned.add(f".{last.argument}")
         elif last.op is Op.STORE_ITEM and (start := find_target(statement)) is not None:
+            written.add(_name_place(statement, start))
             key = statement[find_operand(statement, len(statement) - 1) :]
             is_memo = last.offset < may_be_skipped_until and used <= _list_sources(key, sources)
             if statement[start].op in VARIABLES and (is_augmented(statement) or (used and not is_memo)):
@@ -66,7 +71,8 @@ def find_kept_state(code: CodeType) -> KeptState:
             len(statement) == 1 and last.op is not Op.DISCARD
         )
         carried = used if is_unfinished else set()
-    return KeptState(frozenset(assigned), frozenset(containers - evicted))  # A bounded memo checks its own size.
+    containers -= evicted  # A bounded memo checks its own size.
+    return KeptState(frozenset(assigned), frozenset(containers), frozenset(written))
 
 
 def _list_sources(statement: Statement, sources: dict[str, set[str]]) -> set[str]:

@@ -142,10 +142,10 @@ async def test_result_that_is_forgotten_under_a_draft_does_not_return_under_the_
     Image.new("RGB", (8, 8)).save(photo := tmp_path / "photo.png")
     results = itertools.count()
     cache = SyncClient(node.url)
-    embed = cached(lambda path, crop: next(results), name="embed", version="1", client=cache)
+    embed = cached(lambda path, crop: next(results), name="embed", version="1", client=cache, ignore="results")
     assert await asyncio.to_thread(embed, photo, 1) == 0
     await asyncio.to_thread(cache.stats)  # Until its fills are acknowledged, the client serves them itself.
-    await wait_until(lambda: len(bucket.entries) == 2)
+    await wait_until(lambda: len(bucket.entries) == 3)  # The result, its secret and the first origin.
     for key in bucket.entries:
         if key.startswith(digest_of(photo.read_bytes())):
             node.store.memory.remove(key)
