@@ -20,6 +20,7 @@ from pathlib import Path
 import edgecache
 import numpy as np
 from edgecache import EdgeCacheError, SyncClient
+from edgecache.protocol.function_encoders import is_calls_version
 
 from benchmarks.support.servers import retain_freed_memory
 from tests.system.nodes import photo
@@ -202,7 +203,8 @@ def function(site: Site) -> None:
         cached = edgecache.cached(embed, name=NAME, version="1", client=site.connect(device))
         for image in images * 6:
             site.counts[WRONG] += not np.array_equal(cached(image), features_of(digest_of(image), shape))
-    site.finish([entry.digest for entry in site.connect(SERVER).entries()])
+    entries = site.connect(SERVER).entries()
+    site.finish([entry.digest for entry in entries if not is_calls_version(entry.encoder, entry.version)])
 
 
 def training(site: Site) -> None:

@@ -38,7 +38,10 @@ def find_kept_state(code: CodeType) -> KeptState:
     count += bool(code.co_flags & inspect.CO_VARARGS) + bool(code.co_flags & inspect.CO_VARKEYWORDS)
     # The parameters on which each local variable depends.
     sources = {name: {name} for name in code.co_varnames[:count] if name not in ("self", "cls")}
-    assigned, containers, evicted, written = set(), set(), set(), set()
+    assigned: set[str] = set()
+    containers: set[str] = set()
+    evicted: set[str] = set()
+    written: set[str] = set()
     carried: set[str] = set()  # From the earlier parts of a conditional expression, or of an unpacked value.
     may_be_skipped_until = 0
     for statement in list_statements(code):

@@ -85,7 +85,7 @@ _OP_BY_NAME: Final = {name: op for op, names in _OPS.items() for name in names}
 # A call to one of these does not affect a result, if its value is discarded.
 _OUTPUTS: Final = frozenset(
     {"critical", "debug", "error", "exception", "getLogger", "info", "log", "print", "sleep", "warn", "warning"}
-    | {"set_description", "set_postfix"}
+    | {"set_description", "set_postfix", "warning_once"}
 )
 _TERMINALS: Final = frozenset({"stderr", "stdout", "tqdm"})
 

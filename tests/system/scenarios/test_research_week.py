@@ -55,10 +55,10 @@ def test_week_of_edits_a_growing_data_set_and_a_new_container(devices):
     laptop.write("embed.py", PROGRAM.format(version=1, width=OLD_WIDTH, comment="It works"))
     assert run(laptop, SAMPLE) == (SAMPLE, OLD_WIDTH, [])
 
-    # Tuesday: the function is edited. The warning's remedy gives fresh results.
+    # Tuesday: the function is edited. Its results are fresh, and a new version ends the warning.
     laptop.write("embed.py", PROGRAM.format(version=1, width=WIDTH, comment="Smaller"))
     hits, width, [warning] = run(laptop, SAMPLE)
-    assert (hits, width, "change version='1'" in warning) == (SAMPLE, OLD_WIDTH, True)
+    assert (hits, width, "the code of the function" in warning) == (0, WIDTH, True)
     laptop.write("embed.py", PROGRAM.format(version=2, width=WIDTH, comment="Smaller"))
     assert run(laptop, SAMPLE) == (0, WIDTH, [])
 
