@@ -100,7 +100,10 @@ def list_statements(code: CodeType) -> list[Statement]:
     statements: list[Statement] = []
     start = 0
     while start < len(instructions):
-        if (end := _find_end_of_output(instructions, start)) is None:
+        first = start
+        while first + 1 < len(instructions) and instructions[first].op is Op.OTHER:  # The end of a loop or a block.
+            first += 1
+        if (end := _find_end_of_output(instructions, first)) is None:
             end = start
             while end + 1 < len(instructions) and instructions[end].op not in _ENDS:
                 end += 1
@@ -108,7 +111,7 @@ def list_statements(code: CodeType) -> list[Statement]:
         start = end + 1
     kept: list[Statement] = []
     for statement in reversed(statements):
-        if not _skips_nothing(statement[-1], kept):
+        if not _skips_nothing(statement[-1], kept) or _may_have_effect(statement):
             kept.insert(0, statement)
     return kept
 
@@ -198,6 +201,12 @@ def _skips_nothing(last: Instruction, following: list[Statement]) -> bool:
     if len(skipped) == 1 and len(following) > 1:  # The compiler repeats a function's final `return None`.
         return _returns_none(following[0]) and _returns_none(following[1])
     return not skipped
+
+
+def _may_have_effect(condition: Statement) -> bool:
+    """Return whether `condition` calls anything but `len`, as in `if load(): print("Loaded")`."""
+    lengths = sum(each.op is Op.GLOBAL and each.argument == "len" for each in condition)
+    return sum(each.op is Op.CALL for each in condition) > lengths
 
 
 def _returns_none(statement: Statement) -> bool:
