@@ -85,7 +85,8 @@ def call_cached_functions(url, directory):
     results = {}
     with edgecache.SyncClient(url) as cache:
         for name, (argument, options) in calls.items():
-            wrapper = edgecache.cached(embed, name=name, version="1", client=cache, **options)
+            # Releases up to 0.11.0 did not record the code of a helper, such as `features`.
+            wrapper = edgecache.cached(embed, name=name, version="1", client=cache, check_code=False, **options)
             results[name] = summarize(wrapper, wrapper(argument, scale=2.0))
         module = edgecache.cached(module, client=cache)
         with torch.no_grad():
