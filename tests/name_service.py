@@ -16,8 +16,9 @@ class NameService:
     def __init__(self, monkeypatch, **addresses):
         self.addresses = addresses
         self.delay_s = 0.0
+        self.is_failing = False
         self.lookups = []
-        self.own_addresses = {"127.0.0.1", "::1", "10.0.0.9", "fe80::9"}
+        self.own_addresses = {"127.0.0.1", "::1", "10.0.0.9", "fd00::9"}
         self.is_running = threading.Event()
         self.is_running.set()
         monkeypatch.setattr(names, "resolver", names.Resolver())
@@ -28,6 +29,8 @@ class NameService:
         self.lookups.append((host, threading.current_thread().daemon))
         time.sleep(self.delay_s)
         self.is_running.wait(30)
+        if self.is_failing:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         is_hidden = flags & socket.AI_ADDRCONFIG and "10.0.0.9" not in self.own_addresses
         if host not in self.addresses or is_hidden:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

@@ -72,8 +72,11 @@ async def test_both_families_are_found_unless_the_device_has_only_ipv4(service, 
     assert await names.resolver.resolve("till") == ("127.0.1.1", "fd00::4")
 
 
-async def test_device_with_only_ipv4_asks_for_no_ipv6_address(service):
-    service.own_addresses = {"127.0.0.1", "::1", "10.0.0.9"}
+@pytest.mark.parametrize("link_local", [(), ("fe80::9",)])
+async def test_device_with_only_ipv4_asks_for_no_ipv6_address_except_its_own(service, link_local):
+    service.own_addresses = {"127.0.0.1", "::1", "10.0.0.9", *link_local}
+    service.addresses["localhost"] = ["::1", "127.0.0.1"]
+    assert await names.resolver.resolve("localhost") == ("::1", "127.0.0.1")
     service.addresses["till"] = ["10.0.0.4", "fd00::4"]
     assert await names.resolver.resolve("till") == ("10.0.0.4",)
 
@@ -91,6 +94,51 @@ async def test_silent_name_server_is_an_error_of_its_own_and_gets_no_second_look
             await names.resolver.resolve("kiosk")
     assert len(service.lookups) <= 1
     assert "no name server responded" in str(names.resolver.get_failure("kiosk"))
+
+
+async def test_last_addresses_serve_while_the_name_server_fails(service, monkeypatch):
+    monkeypatch.setattr(names, "REUSE_FACTOR", 0)
+    addresses = await names.resolver.resolve("kiosk")
+    service.is_failing = True
+    service.addresses["kiosk"] = ["10.0.0.3"]
+    for _ in range(2):
+        assert await names.resolver.resolve("kiosk") == addresses
+    assert names.resolver.get_failure("kiosk") is None
+    with pytest.raises(NameNotResolved, match="Temporary failure"):
+        await names.resolver.resolve("till")
+    service.is_failing = False
+    assert await names.resolver.resolve("kiosk") == ("10.0.0.3",)
+
+
+async def test_last_addresses_serve_while_the_name_server_is_silent(service, monkeypatch):
+    monkeypatch.setattr(names, "REUSE_FACTOR", 0)
+    monkeypatch.setattr(names, "STALE_WAIT_MIN_S", 0.01)
+    addresses = await names.resolver.resolve("kiosk")
+    service.is_running.clear()
+    service.addresses["kiosk"] = ["10.0.0.3"]
+    assert await names.resolver.resolve("kiosk") == addresses
+    lookup = names.resolver.start_lookup("kiosk")
+    service.is_running.set()
+    assert await asyncio.wrap_future(lookup) == ("10.0.0.3",)
+
+
+async def test_name_server_that_is_always_slow_is_awaited(service, monkeypatch):
+    monkeypatch.setattr(names, "STALE_WAIT_MIN_S", 0)
+    isolate(monkeypatch, names, "time").monotonic = Mock(side_effect=[0, 5, 60, 60, 65])
+    await names.resolver.resolve("kiosk")
+    service.delay_s = 0.02
+    service.addresses["kiosk"] = ["10.0.0.3"]
+    assert await names.resolver.resolve("kiosk") == ("10.0.0.3",)
+
+
+async def test_removed_name_fails_and_a_later_outage_does_not_bring_it_back(service, monkeypatch):
+    monkeypatch.setattr(names, "REUSE_FACTOR", 0)
+    await names.resolver.resolve("kiosk")
+    del service.addresses["kiosk"]
+    for is_failing in False, True:
+        service.is_failing = is_failing
+        with pytest.raises(NameNotResolved):
+            await names.resolver.resolve("kiosk")
 
 
 async def test_lookups_and_results_are_bounded(service, monkeypatch):
