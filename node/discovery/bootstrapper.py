@@ -237,10 +237,10 @@ class PeerBootstrapper:
             target.node = connection.hello.id
             target.last_error = ""
             target.is_unresolved = False
+            if target.is_seed:
+                self._dial_other_addresses(hosts, address[1], connection.address[0])
             if is_new:
                 await self._on_connected(connection)
-            elif target.node == self._membership.me and target.is_seed:
-                self._dial_other_addresses(hosts, address[1], connection.address[0])
         return True
 
     def _record_failure(self, target: _DialTarget, error: Exception) -> None:
@@ -255,10 +255,10 @@ class PeerBootstrapper:
         if isinstance(error, KeyMismatch) and self._membership.size == 1:  # Health reports only recent refusals.
             target.give_up_at = asyncio.get_running_loop().time() + GIVE_UP_AFTER_S
 
-    def _dial_other_addresses(self, hosts: Sequence[str], port: int, own_host: str) -> None:
-        """Dial the other `hosts` of a seed name that resolved to this node, such as a multi-container service."""
+    def _dial_other_addresses(self, hosts: Sequence[str], port: int, reached_host: str) -> None:
+        """Dial the other `hosts` of a seed's name, whose nodes may not know each other."""
         for host in hosts:
-            if host != own_host:
+            if host != reached_host:
                 self.add_candidate(PeerCandidate("", "", "", (host, port)))
 
     async def close(self) -> None:

@@ -112,6 +112,21 @@ async def test_seed_name_may_resolve_to_this_node_and_others() -> None:
 
 
 @in_virtual_time
+async def test_seed_name_joins_nodes_that_do_not_know_each_other_even_if_one_starts_late() -> None:
+    harness = BootstrapHarness()
+    harness.pool.network.host("me").resolve = AsyncMock(side_effect=lambda host: [*"bcd"] if host == "all" else [host])
+    for node in "bc":
+        await harness.pool.serve(node)
+    harness.bootstrapper.add_candidate(make_candidate("", host="all", boot=""), is_seed=True)
+    await asyncio.sleep(5)
+    assert sorted(harness.connected) == ["b", "c"]
+    await harness.pool.serve("d")
+    await asyncio.sleep(SEED_RECHECK_S)
+    assert sorted(harness.connected) == ["b", "c", "d"]
+    await harness.close()
+
+
+@in_virtual_time
 async def test_candidate_flood_is_bounded_and_keeps_seed() -> None:
     harness = BootstrapHarness()
     harness.bootstrapper.add_candidate(make_candidate("", host="seed", boot=""), is_seed=True)
@@ -327,10 +342,10 @@ async def test_each_new_reason_for_an_unreachable_seed_is_logged(caplog):
 
 
 @pytest.mark.parametrize(
-    ("node", "is_seed", "expected"), [("me", True, ["all", "c"]), ("me", False, ["all"]), ("b", True, ["all"])]
+    ("node", "is_seed", "expected"), [("me", True, ["all", "c"]), ("me", False, ["all"]), ("b", True, ["all", "c"])]
 )
 @in_virtual_time
-async def test_other_addresses_of_a_name_are_dialed_only_for_a_seed_that_led_to_this_node(node, is_seed, expected):
+async def test_other_addresses_of_a_name_are_dialed_only_for_a_seed(node, is_seed, expected):
     harness = BootstrapHarness()
     harness.pool.network.host("me").resolve = AsyncMock(
         side_effect=lambda host: ["all", "c"] if host == "all" else [host]
