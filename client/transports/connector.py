@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, cast
+from weakref import WeakSet
 
 import aiohttp
 from yarl import URL
@@ -15,12 +16,14 @@ from ...common.network.base import format_address
 from ...common.users import name_neighbor
 from .. import environment
 from .http_resolver import HttpResolver
+from .receipts import WatchedConnection, current_transfer
 
 if TYPE_CHECKING:
     import socket
     from collections.abc import Callable
 
     from aiohttp.client_proto import ResponseHandler
+    from aiohttp.connector import Connection
     from aiohttp.tracing import Trace
 
     from ...common.network.base import Address
@@ -36,18 +39,55 @@ class NodeConnector(aiohttp.TCPConnector):
     Each connection is checked once it is open, because anyone can take a port while its node restarts.
     """
 
-    def __init__(self, *, has_credentials: bool, has_chosen_node: bool, on_handshake: Callable[[float], None]) -> None:
+    def __init__(
+        self,
+        *,
+        has_credentials: bool,
+        has_chosen_node: bool,
+        on_handshake: Callable[[float], None],
+        has_pool: bool = True,
+    ) -> None:
         """Without credentials, a caller that `has_chosen_node` may connect to any user's node.
 
         `on_handshake` receives the seconds that TLS has added to a connection.
         """
         # Waiting for a pool slot would look like a slow node.
-        super().__init__(limit=0, resolver=HttpResolver(), use_dns_cache=False)
+        super().__init__(limit=0, resolver=HttpResolver(), use_dns_cache=False, force_close=not has_pool)
         self._has_credentials = has_credentials
         self._has_chosen_node = has_chosen_node
         self._on_handshake = on_handshake
+        self._reusable: WeakSet[ResponseHandler] = WeakSet()
+
+    def retire_connections(self) -> None:
+        """Give no later request a connection that is open now. Requests in flight continue."""
+        self._reusable.clear()
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> Connection:
+        """Return a connection that has not been retired, and pass it to `current_transfer`."""
+        now = asyncio.get_running_loop().time
+        transfer = current_transfer.get()
+        if transfer is not None:
+            transfer.record_attempt(None, now())
+        connection = await super().connect(req, traces, timeout)
+        while connection.protocol not in self._reusable:
+            if connection.transport is not None:
+                connection.transport.abort()  # Closing TLS would wait for the other end.
+            connection.close()
+            connection = await super().connect(req, traces, timeout)
+        if transfer is not None and connection.transport is not None:
+            transfer.record_attempt(WatchedConnection(connection.transport, req.url.raw_host or ""), now())
+        return connection
 
     async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> ResponseHandler:
+        protocol = await self._open_checked(req, traces, timeout)
+        self._reusable.add(protocol)
+        return protocol
+
+    async def _open_checked(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> ResponseHandler:
         now = asyncio.get_running_loop().time

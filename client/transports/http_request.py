@@ -26,6 +26,8 @@ class HttpRequest:
     is_put: bool = False
     on_uploaded: Callable[[float], None] | None = None
     upload_options: tuple[UploadOption, ...] = ()
+    is_repeat: bool = False
+    """Whether it has already left a dead connection to this node. It does not leave a second one."""
 
     def confirming(self, ticket: str) -> HttpRequest:
         """Return this write with the `ticket` of the body that the node has kept, in place of that body."""

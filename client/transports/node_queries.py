@@ -44,7 +44,7 @@ class NodeQueries:
             self._nodes.record_hang(url, asyncio.get_running_loop().time(), timeout_s)
         return bool(is_alive)
 
-    async def probe(self, url: str, timeout_s: float, *, is_retry: bool = False) -> bool | None:
+    async def probe(self, url: str, timeout_s: float, *, uses_pool: bool = True, is_retry: bool = False) -> bool | None:
         """Return whether a live node responds to /healthz at `url`, or None after a timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s + self._sender.handshake_s
@@ -52,12 +52,13 @@ class NodeQueries:
         self.distrust = ""
         try:
             response = await self._sender.send(
-                "GET", target, {}, None, timeout_s, _HEALTH_BYTES_MAX, waits_to_connect=True
+                "GET", target, {}, None, timeout_s, _HEALTH_BYTES_MAX, waits_to_connect=True, uses_pool=uses_pool
             )
             return bool(response.json()["status"] == "alive")
         except aio.TIMEOUT_ERRORS:
             if loop.time() > deadline + _STALLED_S and not is_retry:  # This process stalled, so the node may be fine.
-                return await self.probe(url, min(self._sender.connect_timeout_s, timeout_s), is_retry=True)
+                retry_s = min(self._sender.connect_timeout_s, timeout_s)
+                return await self.probe(url, retry_s, uses_pool=uses_pool, is_retry=True)
             return None
         except UntrustedServer as error:
             self.distrust = str(error)

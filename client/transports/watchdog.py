@@ -7,7 +7,7 @@ from .progress import PAUSE_MAX_S
 
 CHECK_INTERVAL_S = 0.5
 _CHECK_INTERVAL_MIN_S = 0.02
-# A repeated put could be overtaken by its original, so a put waits as long for a silent node as HTTP does.
+# A put waits as long for a silent node as HTTP does, so that its fence has expired when it is repeated.
 PUT_SILENCE_MAX_S = 3.0
 # A request may spend this long in the link's queues behind the client's other transfers, before its silence counts.
 CONGESTION_MAX_S = 10.0

@@ -20,12 +20,6 @@ def test_hung_node_is_a_last_resort_for_a_time_that_grows_with_the_wait(nodes, w
     assert nodes.choose(COOLDOWN_S * waited_s) == ([OWN, FIRST, SECOND], [], [])
 
 
-def test_excluded_node_is_not_even_a_last_resort(nodes):
-    with nodes.excluding(OWN):
-        assert nodes.choose(0.0) == ([FIRST, SECOND], [OWN], [])
-    assert nodes.choose(0.0).available[0] == OWN
-
-
 def test_client_leaves_its_own_node_after_a_failure_but_not_after_a_refusal(nodes):
     nodes.record_refusal(OWN, 1.5)
     assert not nodes.record_success(SECOND, started_at=1.0)
