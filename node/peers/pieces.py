@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 PIECE_BYTES_MIN = 1024 * 1024
 PIECE_ROUND_TRIPS = 10  # Each piece costs a round trip, which thus adds at most a tenth to a batch.
+# Each piece also costs CPU time. On a fast link, pieces of 1 MiB added a fifth to that of a batch.
+PIECE_S_MIN = 0.02
 LAST_PIECE_FACTOR = 1.5  # A smaller remainder is not worth another round trip.
 SLOWDOWN_FACTOR = 2.0  # Smaller differences in speed may be noise.
 # After a piece that was this much slower than expected, another holder gets what it should send in this share of the
@@ -178,5 +180,6 @@ class Pieces:
         costs = self._selector.costs
         piece_bytes: float = PIECE_BYTES_MIN
         if costs.has_bandwidth_sample(node):  # At the assumed bandwidth, a distant holder would get the whole batch.
-            piece_bytes = max(piece_bytes, PIECE_ROUND_TRIPS * costs.round_trip_s(node) * costs.bytes_per_s(node))
+            piece_s = max(PIECE_S_MIN, PIECE_ROUND_TRIPS * costs.round_trip_s(node))
+            piece_bytes = max(piece_bytes, piece_s * costs.bytes_per_s(node))
         return math.ceil(piece_bytes / costs.entry_bytes(self._first_key))

@@ -129,6 +129,18 @@ async def test_pieces_cost_little_on_healthy_links(links, monkeypatch):
     assert split_s < 1.12 * whole_s
 
 
+@in_virtual_time
+async def test_fast_holder_gets_large_pieces_and_still_loses_the_batch_once_it_slows_down():
+    async with start_site(*["lan:mbit=1000"] * 2) as site:
+        await site.read(await site.store())
+        await site.read(await site.store(2 * BATCH))
+        assert min(site.request_sizes[:-1]) >= 20  # 1 MiB is 11 entries.
+        for weak in site.holders:
+            site.limit(weak, 10)
+            assert await site.read(await site.store(2 * BATCH)) < 1  # The weak holder would need 10 s.
+            site.limit(weak, 1000)
+
+
 @pytest.mark.parametrize("batch_count", [2, 3, 4])
 @in_virtual_time
 async def test_pieces_that_share_the_readers_link_are_requested_once(batch_count):
