@@ -16,7 +16,8 @@ from ...common.network.base import format_address
 from ...common.users import name_neighbor
 from .. import environment
 from .http_resolver import HttpResolver
-from .receipts import WatchedConnection, current_transfer
+from .receipts import current_transfer
+from .watched_connection import WatchedConnection
 
 if TYPE_CHECKING:
     import socket

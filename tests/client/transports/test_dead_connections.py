@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 from aiohttp import web
 from edgecache import NoNodeAnswers
-from edgecache.client.transports import dead_connections, receipts
+from edgecache.client.transports import dead_connections, watched_connection
 from edgecache.client.transports.http import HttpTransport
 from edgecache.common.discovery.interfaces import LocalAddresses
 from edgecache.common.network import names
@@ -100,9 +100,9 @@ async def transport(server, service, monkeypatch):
 def own_addresses(monkeypatch):
     """The addresses of a device on which loopback is the network, and whose kernel counts no packets."""
     addresses = set(HOSTS)
-    monkeypatch.setattr(receipts, "count_delivered", lambda _: None)
-    monkeypatch.setattr(receipts, "parse_network_address", str)
-    monkeypatch.setattr(receipts, "get_local_addresses", lambda _: LocalAddresses(all=frozenset(addresses)))
+    monkeypatch.setattr(watched_connection, "count_delivered", lambda _: None)
+    monkeypatch.setattr(watched_connection, "parse_network_address", str)
+    monkeypatch.setattr(watched_connection, "get_local_addresses", lambda _: LocalAddresses(all=frozenset(addresses)))
     return addresses
 
 
