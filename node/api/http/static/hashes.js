@@ -3,9 +3,9 @@
 const PREFIX_DIGITS = 8, SHORT_DIGITS_MAX = 32, WHOLE_DIGITS = 64;  // See protocol/short_digests.py.
 const NPY_HEADER_BYTES = 256;
 
-/** Returns the lowercase digits of a text that is meant as a hash, or null for a description. */
+/** Returns the lowercase digits of a text that is meant as a hash, or null for a description. A line of sha256sum counts. */
 function parseHash(text) {
-  const [, prefix, digits] = text.toLowerCase().match(/^(sha256:)?\s*([\da-f]+)(?:…|\.\.\.)?$/) ?? [];
+  const [, prefix, digits] = text.toLowerCase().replace(/^\\?([\da-f]{64})\s.*/, "$1").match(/^(sha256:)?\s*([\da-f]+)(?:…|\.\.\.)?$/) ?? [];
   return digits && (prefix || digits.length >= PRINTED_DIGITS) ? digits : null;
 }
 
