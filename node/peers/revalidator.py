@@ -2,6 +2,14 @@
 
 Another cluster may have written the same keys, or a coordinator may have crashed halfway through a batch.
 This node asks each member for the stamps of its own keys, and restores a tombstone wherever one is higher.
+
+That includes members which enter the ring later, because the one with the newer values may not be in it yet:
+
+1. A device returns from another site, where it has replaced a value whose tombstone is discarded.
+2. Its summary starts a revalidation here, before its membership is confirmed or just before it leaves again.
+3. No later summary starts another. If this node asked only the current ring, it would keep the old value.
+
+See `test_members_revalidate_with_a_device_that_was_outside_the_ring`.
 """
 
 from __future__ import annotations
@@ -10,8 +18,10 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from ...common.bounded_dict import BoundedDict
 from ...common.tasks import TaskSet
 from ...protocol import messages
+from ..discovery.membership import MEMBERS_MAX
 from ..ordering.stamps import UNKNOWN_WRITER
 
 if TYPE_CHECKING:
@@ -42,11 +52,12 @@ class Revalidator:
         self._merge = merge
         self._lineage = lineage
         self._is_scheduled = lineage.needs_revalidation  # The previous process may not have finished.
-        self._pending: list[NodeId] = []
+        # The members that the latest revalidation has covered, or None before the first.
+        self._checked: BoundedDict[NodeId, bool] | None = None
         self._tasks: TaskSet[None] = TaskSet()
 
     def schedule(self) -> None:
-        """Check with every member, starting at the next tick."""
+        """Check with every present and future member, starting at the next tick."""
         self._is_scheduled = self._lineage.needs_revalidation = True
 
     def tick(self) -> None:
@@ -54,20 +65,25 @@ class Revalidator:
         if self._tasks or not self._store.disk_gate.is_readable:
             return
         if self._is_scheduled:
-            self._is_scheduled, self._pending = False, list(self._membership.in_ring_ids)
-        if not self._pending:
-            self._lineage.needs_revalidation = False
-        elif any(map(self._membership.is_alive, self._pending)):
-            self._tasks.start(self._check_pending())
+            self._is_scheduled = False
+            self._checked = BoundedDict(MEMBERS_MAX)
+        checked = self._checked
+        if checked is None:
+            return
+        pending = [node for node in self._membership.in_ring_ids if node not in checked]
+        if any(map(self._membership.is_alive, pending)):
+            self._tasks.start(self._check_pending(pending, checked))
+        elif checked and self._lineage.needs_revalidation:  # A restart must not forget a member that is away.
+            self._lineage.needs_revalidation = any(member.id not in checked for member in self._membership.all())
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def _check_pending(self) -> None:
+    async def _check_pending(self, pending: list[NodeId], checked: BoundedDict[NodeId, bool]) -> None:
         """Check with the pending members. One that is away stays pending until it returns."""
-        for node in list(self._pending):
+        for node in pending:
             if self._membership.is_alive(node) and await self._check(node):
-                self._pending.remove(node)
+                checked[node] = True
 
     async def _check(self, node: NodeId) -> bool:
         """Compare all local entries with those of `node`, and return False if it stops responding."""
