@@ -44,6 +44,7 @@ class Reporter:
         self.done = 0
         self.failed = 0
         self._finished = 0
+        self._total: int | None = None
         self.is_terminal = sys.stderr.isatty()
         """Whether a progress bar would be visible."""
         self._progress = ProgressBar(quiet=True)
@@ -70,8 +71,14 @@ class Reporter:
 
     def start_progress(self, total: int) -> None:
         """Start the progress bar for `total` items. No bar is shown for a single item."""
+        self._total = total
         self._progress = ProgressBar(total=total, unit="image", quiet=total <= 1)
         self._update_progress()
+
+    @property
+    def remaining(self) -> int | None:
+        """The number of items that the progress bar has left, or None if it has not started."""
+        return None if self._total is None else max(0, self._total - self._finished)
 
     def advance(self) -> None:
         """Move the progress bar for an item that has finished, even if it is reported only after earlier ones."""

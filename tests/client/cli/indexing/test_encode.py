@@ -213,7 +213,7 @@ async def test_image_is_read_from_standard_input(node: LocalNode) -> None:
 
 
 @pytest.mark.usefixtures("run")
-async def test_ctrl_c_prints_the_totals(selective: SelectiveEncoder, node: LocalNode, folder: Path) -> None:
+async def test_ctrl_c_says_what_remains_and_how_to_resume(selective: SelectiveEncoder, node: LocalNode, folder: Path) -> None:
     selective.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
     command = [*COMMAND, "put", "photos/deep", "--url", node.url]
@@ -223,7 +223,8 @@ async def test_ctrl_c_prints_the_totals(selective: SelectiveEncoder, node: Local
     process.send_signal(signal.SIGINT)
     output, errors = await asyncio.to_thread(process.communicate)
     selective.gate.set()  # Otherwise, the server would wait for the slow request when it stops.
-    assert (process.returncode, output, errors) == (130, b"", b"edgecache: interrupted: 1 image done\n")
+    assert (process.returncode, output) == (130, b"")
+    assert errors == b"edgecache: interrupted: 1 image done, 1 remaining. Repeat the command to resume\n"
 
 
 @pytest.mark.usefixtures("run", "selective", "folder")
