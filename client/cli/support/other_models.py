@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ....common.tasks import start_call
 from ....protocol.errors import EdgeCacheError
 from ....protocol.function_encoders import MODULE_PREFIX, is_calls_version
-from ....protocol.keys import UNNAMED
+from ....protocol.keys import UNNAMED, parse_digest
+from ...batch_requests import locate_batch
+from ...client import get_core
 from ...transports.default_encoder import EncoderName
 
 if TYPE_CHECKING:
     from ...client import Client
+    from ...models import FeatureLocation
+
+_T = TypeVar("_T")
 
 # The hint must not make a long list of misses slow, so the lookups of one command have this long in total.
 BUDGET_S = 10.0
@@ -28,18 +35,39 @@ class OtherModels:
         self._cache = cache
         self._models: list[EncoderName] | None = None
         self._remaining_s = BUDGET_S
+        self._prefetched: dict[EncoderName, dict[bytes, FeatureLocation | None]] = {}
+
+    async def prefetch(self, digests: list[bytes]) -> None:
+        """Look up one batch of misses together, so that `find` needs no requests for them."""
+
+        async def locate(model: EncoderName) -> dict[bytes, FeatureLocation | None]:
+            with suppress(EdgeCacheError):
+                return await locate_batch(get_core(self._cache), digests, *model)
+            return {}
+
+        if digests:
+            self._prefetched = await self._ask_each(await self.list_all(), locate)
 
     async def find(self, digest: str) -> list[EncoderName]:
         """Return the encoders that have features of `digest`, as far as the members say so in time."""
-        if self._remaining_s <= 0:
-            return []
+        raw = parse_digest(digest)
+        models = await self.list_all()
+        known = {model: found[raw] is not None for model, found in self._prefetched.items() if raw in found}
+        known |= await self._ask_each([model for model in models if model not in known], partial(self._has, digest))
+        return [model for model in models if known.get(model)]
+
+    async def _ask_each(
+        self, models: list[EncoderName], ask: Callable[[EncoderName], Coroutine[Any, Any, _T]]
+    ) -> dict[EncoderName, _T]:
+        """Run `ask` for all `models` concurrently, and return the results that arrive within the remaining budget."""
+        if not models or self._remaining_s <= 0:
+            return {}
         now = asyncio.get_running_loop().time
         started_at = now()
-        lookups = {model: start_call(self._has(digest, model)) for model in await self.list_all()}
+        lookups = {model: start_call(ask(model)) for model in models}
         try:
-            if lookups:
-                await asyncio.wait(lookups.values(), timeout=self._remaining_s)
-            return [model for model, lookup in lookups.items() if lookup.done() and lookup.result()]
+            await asyncio.wait(lookups.values(), timeout=self._remaining_s)
+            return {model: lookup.result() for model, lookup in lookups.items() if lookup.done()}
         finally:
             self._remaining_s -= now() - started_at
             for lookup in lookups.values():

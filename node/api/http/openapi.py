@@ -37,7 +37,16 @@ from ....protocol.short_digests import SHORT_DIGEST_PATTERN
 from .bodies import OCTET_STREAM
 from .entries import IMPORT_PARAMETERS, LIST_PARAMETERS
 from .image_checks import IMAGE_TYPES
-from .query import BATCH_PUT_PARAMETERS, GET_PARAMETERS, PARAMETERS, PUT_PARAMETERS, STREAM_CHARS_MAX, WRITE_PARAMETERS
+from .query import (
+    BATCH_DELETE_PARAMETERS,
+    BATCH_HEAD_PARAMETERS,
+    BATCH_PUT_PARAMETERS,
+    GET_PARAMETERS,
+    PARAMETERS,
+    PUT_PARAMETERS,
+    STREAM_CHARS_MAX,
+    WRITE_PARAMETERS,
+)
 from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS, TEXT_SEARCH_PARAMETERS, UNLABEL_PARAMETERS
 
 _Json = dict[str, Any]
@@ -135,6 +144,22 @@ def document() -> _Json:
                     "getManyFeatures", "Get a safetensors file with one tensor per digest; its metadata lists misses",
                     _ok("The features", _negotiated(BatchMediaType)),
                     (404, 406, 409, 413, 415, 429, 504),
+                    body={"application/json": {"schema": _ref(api.Digests)}},
+                )
+            },
+            "/v1/features:batchHead": {
+                "post": _operation(
+                    "hasManyFeatures", "Check several images for cached features, without waiting for silent nodes",
+                    _ok_json("Where the features are", _ref(api.Locations)),
+                    (404, 409, 413, 415, 429, 504),
+                    body={"application/json": {"schema": _ref(api.Digests)}},
+                )
+            },
+            "/v1/features:batchDelete": {
+                "post": _operation(
+                    "deleteManyFeatures", "Delete the features of several images as one write",
+                    _ok_json("Which images had features", _ref(api.Deletions)),
+                    (404, 409, 413, 415, 429, 504),
                     body={"application/json": {"schema": _ref(api.Digests)}},
                 )
             },
@@ -441,12 +466,12 @@ _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
     api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.ReusedFrames, api.Similar, api.Stats, api.Stored,
-    api.StoredBatch,
+    api.StoredBatch, api.Locations, api.Deletions,
     EntryPage, ImportResult,
 )  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
-_FENCED = ("putManyFeatures", *_WRITES, "addLabel", "removeLabels", "invalidate", "importEntries")
+_FENCED = ("putManyFeatures", "deleteManyFeatures", *_WRITES, "addLabel", "removeLabels", "invalidate", "importEntries")
 _WITHOUT_NAMESPACE = (
     "findSimilar", "searchByText", "searchByImage", "addLabel", "removeLabels", "putManyFeatures",
     "listEntries", "importEntries",
@@ -456,6 +481,9 @@ _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 
 _QUERIES = {
     "putManyFeatures": BATCH_PUT_PARAMETERS,
+    "hasManyFeatures": BATCH_HEAD_PARAMETERS,
+    "deleteManyFeatures": BATCH_DELETE_PARAMETERS,
+    "getManyFeatures": GET_PARAMETERS,
     "getFeatures": GET_PARAMETERS,
     "putFeatures": PUT_PARAMETERS,
     "findSimilar": SIMILAR_PARAMETERS,

@@ -51,6 +51,8 @@ WRITE_PARAMETERS = (*PARAMETERS, "durable")
 GET_PARAMETERS = (*PARAMETERS, "reuse")
 PUT_PARAMETERS = (*WRITE_PARAMETERS, "reuse", "reused_from")
 BATCH_PUT_PARAMETERS = ("encoder", "version", "timeout_ms", "stream", "durable")
+BATCH_DELETE_PARAMETERS = ("encoder", "version", "timeout_ms")
+BATCH_HEAD_PARAMETERS = (*BATCH_DELETE_PARAMETERS, "source")
 
 _WAIT = re.compile(r"(?:^|[,;])\s*wait\s*=\s*\"?([0-9]{1,9})\b", re.ASCII | re.IGNORECASE)
 _NUMBER = re.compile(r"[0-9]{0,9}\.?[0-9]{1,18}(?:[eE][+-]?[0-9]{1,3})?", re.ASCII)  # Clients write 0.00001 as 1e-05.

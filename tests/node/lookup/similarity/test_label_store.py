@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from edgecache.node.lookup.results import LookupScope
-from edgecache.node.peers.inconclusive import InconclusiveMiss
+from edgecache.node.peers.inconclusive import InconclusiveBatch, InconclusiveMiss
 from edgecache.node.writes.batches import PutResult
 from edgecache.protocol.errors import TooManyLabels
 from edgecache.protocol.keys import EncoderIdentity
@@ -30,10 +30,10 @@ async def test_slow_label_lookup_is_canceled_and_a_failed_one_is_raised():
 
     async with LocalCluster() as cluster:
         node, _ = await start_with_features(cluster)
-        node.lookup.fetch = AsyncMock(side_effect=ZeroDivisionError)
+        node.lookup.find_many = AsyncMock(side_effect=ZeroDivisionError)
         with pytest.raises(ZeroDivisionError):
             await node.labels.get_many([key(0).digest], ENCODER, LookupScope.LOCAL, 1)
-        node.lookup.fetch, canceled = hang, []
+        node.lookup.find_many, canceled = hang, []
         assert (await node.labels.get_many([key(0).digest], ENCODER, LookupScope.LOCAL, 1), canceled) == ({}, [True])
 
 
@@ -61,6 +61,8 @@ async def test_silent_member_prevents_a_label_only_if_it_may_hold_earlier_ones()
         with pytest.raises(InconclusiveMiss):
             await node.labels.add(features, DOOR)
         digests = [features.key.digest]
+        unanswered = InconclusiveBatch(InconclusiveMiss("silent"), [record_key(features.key)])
+        node.lookup.find_many = AsyncMock(side_effect=unanswered)
         assert await node.labels.get_many(digests, ENCODER, LookupScope.CLUSTER, 1) == {}
         unlabeled = EncoderIdentity.declared("unlabeled", "1")
         assert await node.labels.get_many(digests, unlabeled, LookupScope.CLUSTER, 1) == {digests[0]: []}

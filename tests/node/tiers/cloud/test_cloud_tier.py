@@ -76,7 +76,7 @@ async def test_newer_formats_have_names_that_older_nodes_do_not_read() -> None:
             assert objects.held[expected_name] == entry.data
             assert stale_name not in objects.held
             assert await tier.get(key) == entry.data
-        assert await tier.remove_and_wait([key], 5.0) == 1
+        assert (await tier.remove_and_wait([key], 5.0)).total() == 1
         assert second not in objects.held
 
 
@@ -148,7 +148,9 @@ async def test_batched_deletes_limit_concurrency() -> None:
         put(tier, *entries, kept := payload(4, encoders[0]))
         assert await tier.flush()
         objects.delay_s = 0.01
-        assert await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0) == len(entries)
+        assert (
+            await tier.remove_and_wait([digest_of(b"image %d" % image) for image in range(4)], 60.0)
+        ).total() == len(entries)
         assert [name for name in objects.held if name.startswith(names.FEATURES)] == [object_of(kept)]
         assert 10 < objects.waiting_max <= 20, "the limit covers four writers"
 
@@ -374,7 +376,7 @@ async def test_a_node_without_write_permission_still_reads() -> None:
         put(tier, *(payload(image) for image in range(1, 10)))
         assert not await tier.flush()
         assert await tier.get(stored.key.packed) == stored.data
-        assert await tier.remove_and_wait([stored.key.packed], 5.0) == 1
+        assert (await tier.remove_and_wait([stored.key.packed], 5.0)).total() == 1
         assert not await tier.flush()
         known = tier.counters()
         assert (known["uploads_dropped"], known["removals_dropped"], known["queued"]) == (0, 0, 10)
@@ -424,9 +426,9 @@ async def test_remove_and_wait_returns_deleted_count() -> None:
         entry, user_entry = payload(1), payload(1, DECLARED)
         put(tier, entry, user_entry, payload(2))
         await tier.flush()
-        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 1
-        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
-        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 1  # This deletes `user_entry`.
+        assert (await tier.remove_and_wait([entry.key.packed], 1.0)).total() == 1
+        assert (await tier.remove_and_wait([entry.key.packed], 1.0)).total() == 0
+        assert (await tier.remove_and_wait([entry.key.digest], 1.0)).total() == 1  # This deletes `user_entry`.
         assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
 
 
@@ -438,7 +440,7 @@ async def test_without_listing_an_image_is_removed_for_known_encoders() -> None:
         put(tier, entry, user_entry, payload(2))
         await tier.flush()
         objects.denied = {"list"}
-        assert await tier.remove_and_wait([entry.key.digest], 1.0) == 2
+        assert (await tier.remove_and_wait([entry.key.digest], 1.0)).total() == 2
         assert [name for name in objects.held if name.startswith("features/")] == [object_of(payload(2))]
         assert names.tombstone_name(entry.key.packed) in objects.held  # Other nodes may find the entry in a pack.
         assert await tier.encoders() == []
@@ -466,7 +468,7 @@ async def test_delete_is_retried_after_outage() -> None:
         for image in range(2, 5):
             await tier.remove_and_wait([payload(image).key.packed], 0.1)
         started = asyncio.get_running_loop().time()
-        assert await tier.remove_and_wait([entry.key.packed], 1.0) == 0
+        assert (await tier.remove_and_wait([entry.key.packed], 1.0)).total() == 0
         assert asyncio.get_running_loop().time() == started
         assert await tier.get(entry.key.packed) is None
         objects.is_out = False

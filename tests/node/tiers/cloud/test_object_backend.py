@@ -20,7 +20,7 @@ from .helpers import DECLARED, ENCODER, cloud, object_of, packed, payload, store
 
 
 async def remove(tier, image, timeout_s=600):
-    return await tier.remove_and_wait([payload(image).key.digest], timeout_s)
+    return (await tier.remove_and_wait([payload(image).key.digest], timeout_s)).total()
 
 
 @in_virtual_time

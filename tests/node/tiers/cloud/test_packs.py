@@ -54,7 +54,7 @@ async def test_deleted_pack_entry_is_hidden_from_all_nodes() -> None:
         entries = [payload(image) for image in range(3)]
         await packed(objects, *entries)
         await objects.put(names.descriptor_name(ENCODER.digest), names.serialize_identity(ENCODER))
-        assert await tier.remove_and_wait([entries[1].key.digest], 5.0) == 1
+        assert (await tier.remove_and_wait([entries[1].key.digest], 5.0)).total() == 1
         now = asyncio.get_running_loop().time
         other = CloudTier(ObjectBackend(objects, now), now=now, rng=random.Random(2), queue=WriteQueue())
         for node in (tier, other):
