@@ -12,6 +12,7 @@ import torch
 from edgecache.client.call_keys.hashing import hash_value
 from edgecache.client.integrations import packing
 from edgecache.client.integrations.packing import CachedResult, PackingError, pack, unpack
+from edgecache.protocol.input_tensor import InputTensor
 
 Point = namedtuple("Point", "x y")
 
@@ -22,6 +23,7 @@ class Detection:
     label: str = "cat"
 
 
+NOISE = np.random.default_rng(0).integers(0, 256, 1_100_001, np.uint8)  # This is larger than a note.
 RESULTS = {
     "scalars": [None, True, 1, -0.0, float("nan"), "é", b"\0", np.float32(1), np.int8(2), np.str_("cat")],
     "containers": {1: Point([], ()), (2, "b"): OrderedDict(a=Detection(np.ones(4)))},
@@ -29,7 +31,12 @@ RESULTS = {
     "tensors": [torch.arange(6).to(dtype)[::2] for dtype in (torch.bfloat16, torch.float32, torch.int64, torch.bool)],
     "degenerate": [torch.ones(0, 3), torch.tensor(2.0), np.ones((0, 2), np.int32), np.array(1.0)],
     "not finite": [torch.tensor([torch.inf]).bfloat16(), np.array([np.nan], np.float32)],
-    "larger than a note": [torch.ones(3).bfloat16(), np.arange(200_000)],
+    "large arrays in a note": {"ids": np.arange(20_000), "mask": torch.ones(70_000, dtype=torch.bool), "odd": b"\0"},
+    "resembles an array": ["array", "uint8", [70_000], bytes(70_000)],
+    "compressed": [np.ones(3, np.float32), np.zeros((2, 1080, 1920), bool)],
+    "noise": NOISE,
+    "noise beside float32": [np.ones(3, np.float32), NOISE],
+    "noise beside bfloat16": [torch.ones(3).bfloat16(), NOISE],
 }
 
 
@@ -37,9 +44,31 @@ RESULTS = {
 def test_result_round_trips(name):
     packed = pack(CachedResult(RESULTS[name], 1.5))
     assert np.isfinite(packed.features.array()).all()
-    assert packed.must_be_exact == (name == "larger than a note")
+    assert packed.must_be_exact == name.startswith("noise")
     value, compute_s = unpack(packed)
     assert (hash_value(value), compute_s) == (hash_value(RESULTS[name]), 1.5)
+
+
+@pytest.mark.parametrize(("name", "bytes_max"), [("compressed", 50_000), ("noise", 1.34 * NOISE.nbytes)])
+def test_large_integer_arrays_are_not_widened_to_floats(name, bytes_max):
+    assert pack(CachedResult(RESULTS[name], 0.0)).nbytes < bytes_max
+
+
+@pytest.mark.parametrize("array", [np.ones(9, np.float16), np.arange(20_000), np.zeros(200_000, int), NOISE])
+def test_unpacked_array_is_aligned_and_its_own(array):
+    packed = pack(CachedResult(array, 0.0))
+    first = unpack(packed).value
+    assert first.flags.aligned
+    first += 1
+    assert np.array_equal(unpack(packed).value, array)
+
+
+def test_manifest_with_a_float_for_each_byte_is_still_read():
+    data = np.frombuffer(msgspec.msgpack.encode([["array", "int8", [2], b"\1\2"], 0.0]), np.uint8)
+    rows = np.zeros((1, packing.WIDTH), np.float32)
+    rows[0, : len(data)] = data
+    stored = packing.PackedResult(InputTensor(rows), {"manifest_bytes": str(len(data))})
+    assert unpack(stored).value.tolist() == [1, 2]
 
 
 def test_tensors_follow_the_device_of_the_model():
