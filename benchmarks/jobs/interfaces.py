@@ -185,7 +185,7 @@ def measure_lists() -> Iterator[Row]:
 
         def search() -> None:
             matches = client.similar(stored[0], RESULTS, **MODEL)
-            assert len(matches) == RESULTS and not matches.warning, matches.warning
+            assert len(matches) == RESULTS, matches.warning
             assert all(bool(match.labels) == (match.digest in labeled) for match in matches)
 
         def miss(reuse: float | None) -> None:

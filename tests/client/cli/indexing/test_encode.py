@@ -213,7 +213,7 @@ async def test_image_is_read_from_standard_input(node: LocalNode) -> None:
 
 
 @pytest.mark.usefixtures("run")
-async def test_ctrl_c_says_what_remains_and_how_to_resume(selective: SelectiveEncoder, node: LocalNode, folder: Path) -> None:
+async def test_ctrl_c_says_what_remains(selective: SelectiveEncoder, node: LocalNode, folder: Path) -> None:
     selective.gate.clear()
     (folder / "photos" / "deep" / "4.jpg").write_bytes(b"slow")
     command = [*COMMAND, "put", "photos/deep", "--url", node.url]
