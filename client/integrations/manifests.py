@@ -50,11 +50,12 @@ def decode_manifest(data: memoryview) -> Any:
     """Decode MessagePack, but return the bytes of each large array or tensor as a view of `data`."""
     if len(data) < _VIEWED_BYTES_MIN or data[0] not in _LIST_MARKS:
         return msgspec.msgpack.decode(data)
-    items = _split_list(data)
+    items: list[Any] = _split_list(data)  # msgspec's annotations omit that `Raw` is a buffer.
     if max(map(len, items)) < _VIEWED_BYTES_MIN:
         return msgspec.msgpack.decode(data)
     tree: list[Any] = []
-    for view in map(memoryview, items):
+    for item in items:
+        view = memoryview(item)
         is_data = len(tree) == _DATA_POSITION and tree[0] in _ARRAY_TAGS and view[0] == _BINARY_MARK
         tree.append(view[5:] if is_data else decode_manifest(view))
     return tree
