@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, TypeVar
 
-from ..common.window import SlidingWindow
+from ..common.concurrency_window import SlidingWindow
 from ..protocol import messages
 from ..protocol import payload as payloads
 from ..protocol.features import Features

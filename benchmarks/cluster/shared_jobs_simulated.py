@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from edgecache.common.window import SlidingWindow
+from edgecache.common.concurrency_window import SlidingWindow
 from edgecache.simulations.cluster import Cluster
 from edgecache.simulations.machines.modeled import DeviceEncoder, FeatureModel, sample_encode_times
 from edgecache.simulations.machines.virtual_time import run

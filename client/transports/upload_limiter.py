@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from ...common.window import IN_FLIGHT_MAX
+from ...common.concurrency_window import IN_FLIGHT_MAX
 
 # A job's window limits smaller uploads well enough, and their time says more about latency than about bandwidth.
 LIMITED_BYTES_MIN = 64 * 1024

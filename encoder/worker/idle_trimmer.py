@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...common.heap import M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, mallopt, release_free_memory
+from ...common.malloc_tuning import M_ARENA_MAX, M_MMAP_THRESHOLD, M_TRIM_THRESHOLD, mallopt, release_free_memory
 
 # Released pages must be faulted in again, so a folder, or a camera with a frame every second, should keep them.
 IDLE_S = 3.0

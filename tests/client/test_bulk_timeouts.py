@@ -6,7 +6,7 @@ import pytest
 from edgecache.client.errors import NoNodeAnswers
 from edgecache.client.models import RequestOptions
 from edgecache.client.requests import EncodeRequest
-from edgecache.common.window import SlidingWindow
+from edgecache.common.concurrency_window import SlidingWindow
 
 
 async def test_image_is_repeated_until_no_other_finishes_within_a_timeout():

@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from ....common.concurrency_window import SlidingWindow
 from ....common.progress import ProgressBar
-from ....common.window import SlidingWindow
 from ....protocol.errors import EdgeCacheError
 from ....protocol.features import Source
 from ...client import Client, get_core

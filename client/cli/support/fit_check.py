@@ -6,7 +6,7 @@ import heapq
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING
 
-from ....common.window import SlidingWindow
+from ....common.concurrency_window import SlidingWindow
 from ....compat import aio
 from ....protocol.errors import EdgeCacheError
 from ....protocol.features import Source

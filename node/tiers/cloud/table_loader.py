@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ....common.heap import release_free_memory
+from ....common.malloc_tuning import release_free_memory
 from ....common.objectstore.pack_reader import read_index
 from ....common.objectstore.pack_table import ROW, PackLocation, PackTable
 from ....common.tasks import spawn

@@ -10,12 +10,17 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from edgecache.common.jpeg import hide_jpeg_resolution
 from edgecache.encoder.images.decoding import PIXELS_MAX, decode_image
 from edgecache.protocol.errors import ImageTooLarge, UndecodableImage, UnsupportedImage
+from numpy.typing import NDArray
 from PIL import Image, ImageOps, PngImagePlugin
 
 from ..conftest import PHOTOS
 from .helpers import noise, pixels_of, saved
+
+UPRIGHT = noise(8, 16)
+ROTATED = Image.fromarray(np.ascontiguousarray(np.rot90(UPRIGHT, 1)))
 
 RED, BLUE, WHITE = (255, 0, 0), (0, 0, 255), (255, 255, 255)
 
@@ -217,3 +222,130 @@ def test_reduced_jpeg_approximates_full_decode() -> None:
     file = saved(smooth, "JPEG", quality=95)
     full, small = (np.asarray(decode_image(file, side).resize((40, 30))).astype(int) for side in (None, 32))
     assert abs(full - small).max() <= 3
+
+
+# Tests for decoding images with malformed metadata.
+@pytest.fixture
+def exif() -> Image.Exif:
+    """The orientation is the third tag, after a text and a fraction whose values are stored elsewhere."""
+    tags = Image.Exif()
+    tags[0x010F], tags[0x0110], tags[0x0112], tags[0x011A] = "a maker of cameras", "model 5", 6, 72.0
+    return tags
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # Pillow warns about each malformed tag.
+@pytest.mark.parametrize("format", ["PNG", "WEBP", "JPEG"])
+def test_orientation_survives_corruption_of_other_exif_bytes(format: str, exif: Image.Exif) -> None:
+    options = {"quality": 100} if format == "JPEG" else {"lossless": True}
+    file = saved(ROTATED, format, exif=exif, **options)
+    expected = pixels_of(file)
+    assert expected.shape == UPRIGHT.shape
+    start = file.index(b"MM\0*")
+    entries = start + 10
+    for offset in [*range(entries, entries + 24), *range(entries + 36, start + len(exif.tobytes()) - 6)]:
+        for value in (0, 1, 127, 255):
+            assert np.array_equal(pixels_of(file[:offset] + bytes([value]) + file[offset + 1 :]), expected), offset
+
+
+def test_a_png_with_a_broken_metadata_chunk_is_read() -> None:
+    file = saved(Image.fromarray(UPRIGHT), dpi=(72, 72))
+    at = file.index(b"pHYs") + 5
+    assert np.array_equal(pixels_of(file[:at] + b"\xff" + file[at + 1 :]), UPRIGHT)
+
+
+def test_hiding_the_resolution_of_a_jpeg_keeps_its_other_tags_and_its_pixels(exif: Image.Exif) -> None:
+    file = saved(ROTATED, "JPEG", exif=exif)
+    hidden = hide_jpeg_resolution(file)
+    assert set(Image.open(io.BytesIO(hidden)).getexif()) == set(exif) - {0x011A} | {0xFFFF}
+    assert np.array_equal(pixels_of(hidden), pixels_of(file))
+    for other in hidden, file[:40], saved(ROTATED, "JPEG"), saved(ROTATED, "PNG", exif=exif):
+        assert hide_jpeg_resolution(other) is None
+
+
+# PPM and PGM files, binary and plain, with any white level.
+def write(kind, samples, white):
+    header = f"P{kind}\n# a comment\n{samples.shape[1]} {samples.shape[0]}\n{white}\n".encode()
+    if kind < 5:
+        return header + " ".join(map(str, samples.flat)).encode()
+    return header + samples.astype(">u2" if white > 255 else "u1").tobytes()
+
+
+@pytest.mark.parametrize("white", [15, 255, 1023, 65_535])
+@pytest.mark.parametrize(("kind", "bands"), [(2, 1), (3, 3), (5, 1), (6, 3)])
+def test_samples_are_relative_to_the_white_level(kind, bands, white):
+    samples = np.linspace(0, 0.4 * white, 6 * bands).astype(int).reshape(2, 3, bands)
+    image = decode_image(write(kind, samples, white))
+    assert image.mode == "RGB"
+    assert np.abs(np.asarray(image) - samples * 255 / white).max() < 0.51
+
+
+@pytest.mark.parametrize(("kind", "bands"), [(2, 1), (5, 1), (6, 3)])
+def test_narrow_range_is_stretched(kind, bands):
+    samples = np.repeat([[[29_000], [29_400], [31_000]]], bands, axis=2)
+    assert np.asarray(decode_image(write(kind, samples, 65_535)))[0, :, 0].tolist() == [0, 51, 255]
+
+
+@pytest.mark.parametrize(
+    ("file", "error"),
+    [
+        (b"P6 2 2 1023 short", UndecodableImage),
+        (b"P5 1 1 0 x", UndecodableImage),
+        (b"P2 2 2 255 1 2 3", UndecodableImage),
+        (b"PyRGBA 1 1 255 abcd", UndecodableImage),
+        (b"P6 50000 50000 1023 ", ImageTooLarge),
+        (b"P4 8 1 x", UnsupportedImage),
+    ],
+)
+def test_bad_files_are_rejected(file, error):
+    with pytest.raises(error):
+        decode_image(file)
+
+
+# Tests for alpha compositing.
+def bmp(rgba: NDArray[np.uint8]) -> bytes:
+    """Return a BMP with an alpha mask. Some writers declare one but fill only three of the four bytes."""
+    height, width, _ = rgba.shape
+    pixels = rgba[::-1, :, [2, 1, 0, 3]].tobytes()
+    masks = struct.pack("<4I", 0xFF0000, 0xFF00, 0xFF, 0xFF000000)
+    header = struct.pack("<IiiHHIIiiII", 108, width, height, 1, 32, 3, len(pixels), 0, 0, 0, 0) + masks + bytes(52)
+    return struct.pack("<2sIHHI", b"BM", 14 + len(header) + len(pixels), 0, 0, 14 + len(header)) + header + pixels
+
+
+def with_alpha(colors: NDArray[np.uint8], alpha: int) -> NDArray[np.uint8]:
+    return np.dstack([colors, np.full(colors.shape[:2], alpha, np.uint8)])
+
+
+def test_bmp_with_zero_alpha_is_opaque() -> None:
+    colors = noise(6, 5)
+    assert np.array_equal(pixels_of(bmp(with_alpha(colors, 0))), colors)
+    assert (pixels_of(bmp(np.zeros((6, 5, 4), np.uint8))) == 0).all()  # An all-black image stays black.
+    half = with_alpha(colors, 0)
+    half[0, 0] = 255
+    assert (pixels_of(bmp(half)) == 255).all()
+
+
+@pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
+def test_zero_alpha_is_ignored_if_colors_are_set(format: str) -> None:
+    colors = noise(6, 5)
+    hidden = Image.fromarray(with_alpha(colors, 0))
+    assert np.array_equal(pixels_of(saved(hidden, format, lossless=True, exact=True)), colors)
+
+
+@pytest.mark.parametrize("format", ["PNG", "TIFF", "WEBP"])
+def test_blank_transparent_image_becomes_white(format: str) -> None:
+    assert (pixels_of(saved(Image.new("RGBA", (6, 5)), format, lossless=True, exact=True)) == 255).all()
+
+
+def test_premultiplied_alpha_is_applied_once() -> None:
+    red = Image.new("RGBA", (1, 1), (255, 0, 0, 128))
+    multiplied = saved(red, "TIFF").replace(struct.pack("<HHIH", 338, 3, 1, 2), struct.pack("<HHIH", 338, 3, 1, 1))
+    multiplied = multiplied.replace(b"\xff\0\0\x80", b"\x80\0\0\x80")
+    assert pixels_of(multiplied).tolist() == [[[255, 127, 127]]]
+
+
+def test_one_transparent_pixel_in_an_opaque_image_is_composited() -> None:
+    colors = noise(6, 5)
+    rgba = with_alpha(colors, 255)
+    assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)
+    rgba[-1, -1, 3], colors[-1, -1] = 0, 255
+    assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)

@@ -11,9 +11,11 @@ from edgecache.node.monitoring.meter import FILL_S_MAX, MISSES_MAX, RequestMeter
 from edgecache.node.monitoring.monitor import Monitor
 from edgecache.node.monitoring.savings import BACKLOG_MAX
 from edgecache.protocol.features import Source
+from edgecache.protocol.keys import FeatureKey, digest_of
 from edgecache.protocol.monitoring import ENCODER_ROWS_MAX, INFERENCE_TIMES_MAX, read_compute_s
 
 from tests.cluster import LocalNode
+from tests.fakes import OWN
 
 from .helpers import MINE, entry
 
@@ -135,3 +137,27 @@ async def test_inference_times_survive_a_restart_and_replace_a_corrupt_file(node
     restarted = Monitor(node.stats, node.store, time.monotonic, stalled_s=lambda encoder: 0.0, path=path, **options)
     restarted.meter.on_hit(entry(1), Source.DISK)
     assert restarted.report().saved_ms == 250
+
+
+# A hit is owed to the cluster once per entry that another device computed.
+def test_bursts_are_estimated_and_never_exceed_the_entries_that_arrived():
+    meter = RequestMeter({}.get)
+    keys = [FeatureKey(digest_of(b"%d" % number), OWN) for number in range(2000)]
+    for key in keys:
+        meter.on_stored(key, is_from_peer=True)
+    for start in range(0, 2000, 100):  # Twenty passes over all entries, each with another sample.
+        meter.on_memory_hits([key.packed for key in keys[start : start + 100]], 2000)
+        assert 1990 <= meter.peer_hits.count <= 2000
+
+
+async def test_delegated_encode_is_not_a_gain_but_a_members_own_is(cluster, connect):
+    worker = await cluster.start()
+    node = await cluster.start(encoder=None)
+    await cluster.join(worker, node)
+    own, shared = (np.full((32, 32, 3), shade, np.uint8) for shade in (1, 2))
+    await (await connect(worker)).encode(shared)
+    client = await connect(node)
+    for image in own, own, shared, shared:
+        await client.encode(image)
+    assert (node.stats.delegated_out, node.status.counters()["hits_from_others"]) == (1, 1)
+    assert worker.status.counters()["hits_from_others"] == 0

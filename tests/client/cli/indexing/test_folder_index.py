@@ -179,7 +179,7 @@ def sent(monkeypatch):
     """The names of the labels that are sent. Files go one at a time, and the first fetches the listing."""
     names, label = [], ClientCore.send_label
     for limit in "IN_FLIGHT_MIN", "IN_FLIGHT_MAX":
-        monkeypatch.setattr(f"edgecache.common.window.{limit}", 1)
+        monkeypatch.setattr(f"edgecache.common.concurrency_window.{limit}", 1)
     monkeypatch.setattr(file_labels, "LABELS_PER_PAGE", 1)
     monkeypatch.setattr(ClientCore, "send_label", lambda *args: names.append(args[2].name) or label(*args))
     return names

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup import conversion_fallback
-from edgecache.node.lookup import conversion_fallback as limits
-from edgecache.node.lookup.conversion_fallback import ConversionFallback, ReencodeQueue
+from edgecache.node.lookup import miss_handler as conversion_fallback
+from edgecache.node.lookup import miss_handler as limits
+from edgecache.node.lookup.miss_handler import ConversionFallback, ReencodeQueue
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey

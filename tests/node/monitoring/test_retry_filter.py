@@ -6,7 +6,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 from edgecache.client.errors import Refused
-from edgecache.node.monitoring.retries import IMAGES_MAX, RETRY_S_MAX, RetryFilter
+from edgecache.node.monitoring.retry_filter import IMAGES_MAX, RETRY_S_MAX, RetryFilter
 from edgecache.protocol.errors import EncoderUnavailable
 
 from tests.cluster import wait_until

@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 import pytest
 from edgecache.client.errors import NoNodeAnswers
-from edgecache.common.window import IN_FLIGHT_MAX, IN_FLIGHT_MIN, LOOKAHEAD_WINDOWS, SlidingWindow
+from edgecache.common.concurrency_window import IN_FLIGHT_MAX, IN_FLIGHT_MIN, LOOKAHEAD_WINDOWS, SlidingWindow
 
 
 async def test_results_are_ordered_and_concurrency_is_bounded() -> None:
