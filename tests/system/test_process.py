@@ -271,4 +271,4 @@ def test_ipv6_nodes_advertise_reachable_urls(nodes: Nodes) -> None:
 def test_json_log_format(nodes: Nodes) -> None:
     node = nodes.start("--log-format", "json", "--no-encoder", "--no-mdns")
     events = [json.loads(line) for line in node.log.read_text().splitlines()]
-    assert {"time", "level", "room", "message"} <= events[0].keys()
+    assert {"time", "level", "logger", "message"} <= events[0].keys()
