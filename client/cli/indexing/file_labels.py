@@ -97,8 +97,10 @@ class Labeler:
         uri = uri if len(uri) <= URI_CHARS_MAX else ""
         return create_label(path, "", choose_label_time(path, captured), time.time(), uri, self._device)
 
-    async def label(self, image: Features | bytes, path: str, captured: datetime | None) -> bool:
-        """Label `image` with its file. If the image has no room for another label, warn and return False.
+    async def label(
+        self, image: Features | FeatureKey | bytes, path: str, captured: datetime | None, *, is_last_try: bool = True
+    ) -> bool:
+        """Label `image` with its file. If it has no room for another label, return False, and warn on the last try.
 
         Raises `Unreadable`, which affects only this file, on any other failure.
         """
@@ -115,7 +117,8 @@ class Labeler:
         except (InvalidValue, Refused) as error:
             if not isinstance(error, Refused) or error.code is not ProblemCode.TOO_MANY_LABELS:
                 raise Unreadable(path, f"cached, but not labeled: {error}") from None
-            warn(f"{path}: cached, but not labeled, because the same image already has {LABELS_MAX} labels")
+            if is_last_try:
+                warn(f"{path}: cached, but not labeled, because the same image already has {LABELS_MAX} labels")
             return False
         return True
 
