@@ -62,7 +62,7 @@ def test_simultaneous_calls_share_a_result_but_not_an_error(wrap, waiters, clien
                 raise KeyError(text)
         return np.ones(4)
 
-    wrappers = [wrap(embed) for _ in range(clients)]
+    wrappers = [wrap(embed, ignore=["runs", "waiters"]) for _ in range(clients)]
     with ThreadPoolExecutor(4) as pool:
         calls = [pool.submit(wrappers[index % clients], "text") for index in range(4)]
     results = [call.result() for call in calls if not isinstance(call.exception(), KeyError)]

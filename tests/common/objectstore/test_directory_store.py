@@ -156,11 +156,11 @@ async def test_read_only_directory_serves_reads(
 ) -> None:
     (nas / "packs").mkdir()
     (nas / "packs" / "a").write_bytes(b"features")
-    # File permissions would not stop root.
-    monkeypatch.setattr(module, "create_file", Mock(side_effect=PermissionError(13, "Permission denied")))
-    objects = open_store(nas)
-    assert await read(objects, "packs/a") == b"features"
-    assert await objects.size("packs/b") is None
+    with monkeypatch.context() as patch:  # File permissions would not stop root.
+        patch.setattr(module, "create_file", Mock(side_effect=PermissionError(13, "Permission denied")))
+        objects = open_store(nas)
+        assert await read(objects, "packs/a") == b"features"
+        assert await objects.size("packs/b") is None
     assert caplog.text.count("cannot be written (Permission denied); using it read-only") == 1
     (nas / "features").touch()  # A regular file makes puts under this prefix fail.
     with pytest.raises(ObjectStoreError, match=r"^Not a directory: .*/nas/features"):
