@@ -179,7 +179,7 @@ class Site:
         self.counts["health issues"] += 0
         for name, node in self.nodes.items():
             self._collect(name)
-            for issue in node.get("/readyz").json()["issues"]:
+            for issue in node.get("/v1/cluster").json()["node"]["issues"]:
                 self.counts.update(["health issues", f"health issues: {issue['component']}"])
         if self._sources:  # A node counts a hit twice if a client has repeated a slow request.
             for tier in TIERS:
