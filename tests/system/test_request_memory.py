@@ -33,6 +33,7 @@ PHOTO_BYTES = 4000 * 3000 * 3
 ENCODE, PUT = "POST /v1/features", "PUT /v1/features/{digest}?encoder=upload&version=1"
 BATCH, INVALIDATE = "POST /v1/features:batchGet?encoder=stored&version=1", "POST /v1/invalidations"
 BATCH_PUT = "POST /v1/features:batchPut?encoder=upload&version=1"
+BATCH_HEAD, BATCH_DELETE = BATCH.replace("Get", "Head"), BATCH.replace("Get", "Delete")
 IMPORT = "POST /v1/entries?exported=1&overwrite=true"
 EMBED = "POST /v1/embeddings"
 LABEL = "POST /v1/features/{digest}/labels?encoder=stored&version=1"
@@ -72,6 +73,9 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "batch from disk": (BATCH, lambda: json.dumps({"digests": STORED[::8]}).encode(), 200),
     "oversized batch from disk": (BATCH, lambda: json.dumps({"digests": STORED}).encode(), 413),
     "oversized batch request": (BATCH, lambda: bytes(PHOTO_BYTES), 413),
+    "batch of checks": (BATCH_HEAD, lambda: json.dumps({"digests": STORED}).encode(), 200),
+    "oversized batch of checks": (BATCH_HEAD, lambda: bytes(PHOTO_BYTES), 413),
+    "oversized batch of deletes": (BATCH_DELETE, lambda: bytes(PHOTO_BYTES), 413),
     "oversized batch of puts": (BATCH_PUT, lambda: bytes(PHOTO_BYTES), 413),
     "import": (IMPORT, lambda: exported(8_000), 200),
     "oversized import": (IMPORT, lambda: bytes(48 * MIB), 413),
