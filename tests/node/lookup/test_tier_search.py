@@ -1,6 +1,7 @@
 """When a search of the tiers gives up, and when its miss is certain."""
 
 import asyncio
+import gc
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -30,6 +31,27 @@ async def test_batch_makes_progress_only_if_another_node_delivers(is_on_peer):
             progress = watch(patch, type(options.deadline), "record_progress")
             await node.lookup.find_many([KEY], options, found)
         assert (found[KEY].source, progress.called) == (Source.PEER if is_on_peer else Source.MEMORY, is_on_peer)
+
+
+@pytest.mark.parametrize("holder", [0, 1, None], ids=["memory", "peer", "miss"])
+@in_virtual_time
+async def test_finished_search_is_freed_without_the_garbage_collector(holder):
+    def count_searches():
+        return sum(type(each) is TierSearch for each in gc.get_objects())
+
+    async with LocalCluster() as cluster:
+        nodes = await cluster.start_many(2)
+        if holder is not None:
+            nodes[holder].store.put(PAYLOAD)
+        gc.collect()
+        count = count_searches()
+        gc.disable()
+        try:
+            await nodes[0].lookup.find_many([KEY], nodes[0].lookup.options(FeatureQuery(), 1), {})
+            await asyncio.sleep(1)
+            assert count_searches() == count
+        finally:
+            gc.enable()
 
 
 @pytest.mark.parametrize(("answered", "read"), [(1, 3 * CONCURRENT_READS), (0, CONCURRENT_READS)])
