@@ -101,9 +101,12 @@ def list_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Opt
 def _rank(options: Options) -> int:
     """Return a sort key that is lowest for the shortcuts most likely to be both fast and accurate.
 
-    Token merging loses the least (contributing/encoder-techniques.md). A smaller input is the fastest but less
-    accurate, and attention variants, head pruning and low-rank factors make the features unusable. A bridge costs
-    almost nothing.
+    Token merging loses the least. A smaller input is the fastest but less accurate, and attention variants, head
+    pruning and low-rank factors make the features unusable. A bridge costs almost nothing.
+
+    On dinov2-small, the pooled cosine was 0.99 after merging 5 tokens per block, 0.97 at 168 of 224 pixels (1.7 times
+    as fast), 0.86 after pruning to 70% of the tokens, and at most 0.21 with linear or grouped-query attention, pruned
+    heads or low-rank factors (`benchmarks.encoders.techniques`).
     """
     cuts, slim = options.shortcuts, options.slim
     if cuts.attention or slim.kernels or slim.rank != 1 or slim.heads != 1:
