@@ -1,8 +1,8 @@
 """Approximations that reduce the cost of attention, mostly from quadratic to linear in the number of tokens.
 
 Queries, keys, values and results have shape (batch, heads, tokens, dim). These methods are intended for models trained
-with them, and they change the features of other models substantially. `python -m benchmarks.encoders.techniques` reports
-the error, and `python -m benchmarks.encoders.attention` the token count at which each becomes faster.
+with them, and they change the features of other models substantially. `python -m benchmarks.encoders.techniques`
+reports the error, and `python -m benchmarks.encoders.attention` the token count at which each becomes faster.
 """
 
 from __future__ import annotations
