@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -32,17 +31,11 @@ def publish(writer: str, title: str, figures: Column, packages: Sequence[str], *
     }
     if packages:
         column["Libraries"] = ", ".join(f"{name} {version(name)}" for name in packages)
-    machine = name_machine(report.processor(), choose_kernel(), cpu_count())
+    machine = f"{report.processor()}, {cpu_count()} cores"
     print(report.Table(title, ["", machine], list(column.items())).markdown())
     if is_written:
         is_further = f"written by `{writer}`" in FURTHER.read_text(encoding="utf-8")
         write_column(FURTHER if is_further else DOCUMENT, writer, title, machine, column)
-
-
-def name_machine(processor: str, kernel: str, cores: int) -> str:
-    """Include the instruction set, because virtual machines give several generations of a CPU the same name."""
-    model = " ".join(re.sub(r"\((R|TM)\)|\b(Processor|CPU)\b|@", "", processor).split())
-    return f"{model} with {kernel.removesuffix('-amd').upper()}, {cores} cores"
 
 
 def name_release() -> str:

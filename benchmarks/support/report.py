@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import platform
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
@@ -99,6 +100,20 @@ def _version(package: str) -> str:
 
 
 def processor() -> str:
+    """Return the name of this machine's CPU, such as `AMD EPYC with AVX512-VNNI`."""
+    # Imported late, because the kernels would add to the memory and the start time of benchmarks that run no model.
+    from edgecache.encoder.native.kernels import choose_kernel
+
+    return name_processor(_read_model_name(), choose_kernel())
+
+
+def name_processor(model_name: str, kernel: str) -> str:
+    """Include the instruction set, because virtual machines give several generations of a CPU the same name."""
+    model = " ".join(re.sub(r"\((R|TM)\)|\b(Processor|CPU)\b|@", "", model_name).split())
+    return f"{model} with {kernel.removesuffix('-amd').upper()}"
+
+
+def _read_model_name() -> str:
     for line in Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines():
         if line.startswith("model name"):
             return line.partition(":")[2].strip()
