@@ -1,9 +1,11 @@
 """A benchmark replaces only its own machine's column, and the README quotes published figures."""
 
 import pytest
+from edgecache.encoder.native.kernels import choose_kernel
 
-from benchmarks.support.cpu_tables import ROOT, UNMEASURED, name_machine, read_columns, write_column
-from benchmarks.support.report import split_document
+from benchmarks.network import headline
+from benchmarks.support.cpu_tables import ROOT, UNMEASURED, read_columns, write_column
+from benchmarks.support.report import name_processor, provenance, split_document
 
 WRITER = "python -m benchmarks.example"
 
@@ -32,9 +34,34 @@ def test_rows_that_a_run_lacks_stay_in_place(page):
     assert list(read_columns(page, WRITER)["A"]) == ["Ours", "New", "Theirs", "Old"]
 
 
-def test_machines_of_one_name_differ_by_instruction_set_and_cores():
-    assert name_machine("AMD EPYC", "avx2-amd", 2) == name_machine("AMD EPYC", "avx2", 2)
-    assert name_machine("AMD EPYC", "avx512-vnni-amd", 4) == "AMD EPYC with AVX512-VNNI, 4 cores"
+def test_processors_of_one_name_differ_by_instruction_set():
+    assert name_processor("AMD EPYC", "avx2-amd") == name_processor("AMD EPYC", "avx2") == "AMD EPYC with AVX2"
+    assert name_processor("AMD EPYC", "avx512-vnni-amd") == "AMD EPYC with AVX512-VNNI"
+    assert name_processor("Intel(R) Xeon(R) CPU @ 2.00GHz", "avx512") == "Intel Xeon 2.00GHz with AVX512"
+
+
+def test_provenance_names_the_instruction_set():
+    assert name_processor("", choose_kernel()) in provenance("command", "2027-01-01", {}, ())
+
+
+@pytest.mark.parametrize(
+    ("miss_s", "conclusion"),
+    [
+        (0.02, "saves no time for `dinov2-small`, because"),
+        (0.1, "a fetch is faster than a miss, as it is here"),
+    ],
+)
+def test_headline_says_whether_a_cluster_saves_time(miss_s, conclusion):
+    small = {"transformers": 0.2, "encoder": miss_s, "peer": 0.04, "memory": 0.001}
+    large = {"transformers": 20, "encoder": 7, "peer": 0.2, "memory": 0.003}
+    results = [
+        headline.Result(headline.COLUMNS[0], 72, small, 100_000, 400_000),
+        headline.Result(headline.COLUMNS[1], 3, large, 500_000, 2_000_000),
+    ]
+    text = " ".join(headline.format_results(results, "A CPU").split())
+    assert conclusion in text
+    assert "Wi-Fi | 40 ms | 200 ms |" in text
+    assert "medians of 72 and 3 " in text
 
 
 def test_readme_has_the_table_that_its_benchmark_published():

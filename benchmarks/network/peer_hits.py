@@ -50,7 +50,7 @@ def encode_locally(lab: Lab, device: int, image: bytes) -> bool:
     return lab.request(device, "POST", "/v1/features?source=local", image).result().status == 200
 
 
-def start_nodes(lab: Lab, spec: str, images: Iterator[bytes]) -> None:
+def start_nodes(lab: Lab, spec: str, images: Iterator[bytes], warmup_count: int = WARMUP_ENCODES) -> None:
     """Start both nodes, and wait until they have timed their models and finished rebalancing."""
     for device in lab.devices:
         lab.start_node(device, "--delegate", "never", encoder=spec)
@@ -58,7 +58,7 @@ def start_nodes(lab: Lab, spec: str, images: Iterator[bytes]) -> None:
     time.sleep(SETTLE_S)
     first = next(images)
     assert wait_until(lambda: all(encode_locally(lab, device, first) for device in lab.devices)), f"{spec} did not load"
-    for _ in range(WARMUP_ENCODES):
+    for _ in range(warmup_count):
         assert lab.encode(READER, next(images)).status == 200
 
 
