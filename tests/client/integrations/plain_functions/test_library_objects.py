@@ -13,13 +13,13 @@ def read(function):
     return read_origin(Subject(function, None, frozenset(), ()), None, [], None)
 
 
-def make_tokenizer(words):
+def make_tokenizer(words, name="loaded"):
     vocabulary = {}
     for word in words:
         for token in word, "a" + word:
             vocabulary[token] = len(vocabulary)
     vocabulary["a"] = len(vocabulary)
-    return transformers.GPT2Tokenizer(vocab=vocabulary, merges=[("a", word) for word in words])
+    return transformers.GPT2Tokenizer(vocab=vocabulary, merges=[("a", word) for word in words], name_or_path=name)
 
 
 def measure_peak_bytes(tokenizer):
@@ -38,6 +38,14 @@ def measure_peak_bytes(tokenizer):
 def test_cost_of_a_call_does_not_grow_with_its_tokenizers_vocabulary():
     large = make_tokenizer([str(number) for number in range(30_000)])
     assert measure_peak_bytes(large) < measure_peak_bytes(make_tokenizer(["0"])) + 100_000
+
+
+def test_vocabulary_that_is_built_in_memory_counts():
+    def identify(words):
+        tokenizer = make_tokenizer(words, name="")
+        return read(lambda text: tokenizer(text).input_ids).digest
+
+    assert identify(["0", "1"]) == identify(["0", "1"]) != identify(["0", "2"])
 
 
 def test_settings_of_a_tokenizer_count():
