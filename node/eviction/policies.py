@@ -39,5 +39,7 @@ POLICIES: Mapping[str, Callable[[int], EvictionPolicy[Any]]] = MappingProxyType(
     }
 )
 
-# This policy has the best mean hit ratio on the traces in benchmarks/README.md.
+# This policy had the best mean hit ratio on six published traces, with room for 1%, 5% and 10% of their keys: 0.426,
+# against 0.409 for S3-FIFO and 0.389 for LRU (`edgecache-sim policies --size 1%,5%,10%`). `benchmarks/storage/tiers.py`
+# names the traces. The policy was tuned on all of them except OLTP.
 DEFAULT_POLICY = "predictive-lru-k"

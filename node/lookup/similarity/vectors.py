@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 # Blocks grow with the table, so that a small table stays small. The largest takes less than 1 ms to scan.
 BLOCK_ROWS_MIN, BLOCK_ROWS_MAX = 256, 32_768
 EXACT_BLOCK_BYTES_MAX = 2 * 1024 * 1024
-# A search for `k` rows reranks at most SHORTLIST_MIN + SHORTLIST_PER_RESULT * k candidates.
+# A search for `k` rows reranks at most SHORTLIST_MIN + SHORTLIST_PER_RESULT * k candidates. Among a million
+# entries, recall@10 was 0.98 or more on blends of real embeddings (`benchmarks.search.similar_recall`), and 0.82 for
+# synthetic queries that resemble no entry (`benchmarks.search.similar`).
 SHORTLIST_MIN, SHORTLIST_PER_RESULT = 6400, 16
 # A row's digest, tag and occupancy flag.
 _ROW_BYTES = DIGEST_BYTES + 4 + 1
