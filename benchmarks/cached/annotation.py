@@ -7,6 +7,10 @@
     python -m benchmarks.cached.annotation stream PHOTOS --images 100
 
 Each run is a new process with one thread. Times are CPU times, and those of SAM include the node's.
+
+`sam` and `sam2` run real weights on crops of the photographs, once plainly and twice under `edgecache run`. The node
+has the private node's 256 MiB of memory and 1 GiB of disk. In `stream`, timm's ResNet-18 gets frames that never repeat,
+and is timed once storing has stopped.
 """
 
 import argparse

@@ -1,8 +1,9 @@
 """Times a chat with `transformers serve`: alone, under `edgecache run`, and on a second device.
 
     pip install 'transformers[serving]'
-    python -m benchmarks.cached.serve [--rounds N] [--edge PIXELS] [--write]
+    python -m benchmarks.cached.serve [--rounds N] [--edge PIXELS]
 
+The chat has four turns about two photographs, and the model is SmolVLM-256M in float32 with the torch runtime.
 Each round starts new servers and two empty nodes on this machine, so every chat pays for the independence test. The
 first chat of each device also hashes the weights. A text-only request comes first, to keep the server's own warm-up out
 of the first turn.
@@ -26,14 +27,13 @@ from statistics import median
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.support.report import Table, provenance, write
+from benchmarks.support.report import Table, provenance
 from benchmarks.support.users import describe_new_user
 from tests.system.nodes import Nodes, until
 
 from .chat import MODEL, NEW_TOKENS, PHOTOS
 
 COMMAND = "python -m benchmarks.cached.serve"
-PAGE = Path(__file__).parents[1] / "README.md"
 BIN = Path(sys.executable).parent
 TIMEOUT_S = 600
 # Each turn's heading, its photograph, if any, and its question.
@@ -163,7 +163,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3, help="chats with and without the cache (default: %(default)s)")
     parser.add_argument("--edge", type=int, help="tile images at this size; the model's own is 2048 (default: off)")
-    parser.add_argument("--write", action="store_true", help="update benchmarks/README.md")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds {options.rounds}: expected at least 1")
@@ -173,8 +172,6 @@ def main() -> None:
     command = " ".join([COMMAND, *sys.argv[1:]])
     sections.append(provenance(command, time.strftime("%Y-%m-%d"), {}, ("torch", "transformers")))
     print("\n".join(sections))
-    if options.write:
-        write(PAGE, sections, COMMAND)
 
 
 if __name__ == "__main__":
