@@ -42,8 +42,9 @@ def test_laptop_that_left_stops_no_command(site):
     _, camera, _ = start_aged_fleet(site, 2)
     folder = site.add_photos("all", 6)
     camera.succeed(f"edgecache put --label {folder}")
-    for _ in range(2):
-        for command in "ls", f"similar {folder}/0000.jpg", "export backup", f"get {digests_in(site, folder)[0][:8]}":
+    for day in range(2):
+        export = f"export backup-{day}"  # Full caches evict entries, so an export cannot replace the previous one.
+        for command in "ls", f"similar {folder}/0000.jpg", export, f"get {digests_in(site, folder)[0][:8]}":
             camera.succeed(f"edgecache {command}")
         camera.restart_node()
         camera.wait_for_members(3)
