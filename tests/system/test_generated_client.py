@@ -24,8 +24,10 @@ def test_generated_client_has_every_operation_and_works(nodes, tmp_path, monkeyp
     node = nodes.start(*LOOPBACK, *MODELLED, f"--cluster-key={key}")
 
     options = "--meta=none", "--output-path=generated", "--fail-on-warning"
-    tools.run("openapi-python-client", "generate", f"--url={node.url}/openapi.json", *options)
-    operations = node.get("/openapi.json").body.count(b'"operationId"')
+    document = node.get("/openapi.json").body  # The generator cannot send a token.
+    (tmp_path / "openapi.json").write_bytes(document)
+    tools.run("openapi-python-client", "generate", "--path=openapi.json", *options)
+    operations = document.count(b'"operationId"')
     assert len(list(tmp_path.glob("generated/api/default/[a-z]*.py"))) == operations
 
     (tmp_path / "photo.jpg").write_bytes(photo(1))

@@ -172,7 +172,7 @@ def test_laptop_without_the_key(site):
     assert (done.returncode, "--cluster-key FILE" in done.stderr, "Authorization" in done.stderr) == (1, True, False)
     laptop.write("example.py", private_node_example())
     done = laptop.succeed("python example.py")
-    assert (done.stdout.count("computing"), "cluster key" in done.stderr) == (1, True)
+    assert (done.stdout.count("computing"), "private edgecache node" in done.stderr) == (1, True)
     assert laptop.succeed("python example.py").stdout.count("computing") == 0
     assert server.json("edgecache ls") == []
 
