@@ -205,4 +205,6 @@ def test_plain_camera_keeps_the_model_of_a_server_that_is_away(site):
     assert (done.returncode, done.stdout, "products@1" in done.stderr) == (1, "", True)
     server.start_node()
     camera.wait_for_members(2)
+    probe = site.add_photos("probe", 1)
+    until(lambda: camera.run(f"edgecache put {probe}").returncode == 0, "the server to offer its model")
     assert models_in(camera.succeed(f"edgecache put {folder}").stdout) == ["products@1"] * 2
