@@ -1,6 +1,7 @@
 """The tiles equal those of transformers' image processor."""
 
 import numpy as np
+import PIL
 import pytest
 from edgecache.encoder.images.preprocessing import preprocess_image
 from edgecache.encoder.images.tiling import cut_tiles, read_tiling
@@ -9,6 +10,7 @@ from edgecache.protocol.errors import InvalidValue
 from tests.small_vlm import SIDE, draw_png, make_image_processor, open_image
 
 
+@pytest.mark.skipif(int(PIL.__version__.split(".")[0]) < 13, reason="the processor must resize as Pillow 13 does")
 @pytest.mark.parametrize("size", [(1, 1), (300, 200), (199, 301), (500, 3), (64, 64), (129, 97)])
 @pytest.mark.parametrize(
     "settings", [{"longest_edge": edge} for edge in (32, 70, 128)] + [{"do_image_splitting": False}]
