@@ -7,6 +7,8 @@ from edgecache.encoder.images.preprocessing import preprocess_image
 from edgecache.encoder.images.tiling import cut_tiles, read_tiling
 from edgecache.protocol.errors import InvalidValue
 
+pytest.importorskip("transformers")
+
 from tests.small_vlm import SIDE, draw_png, make_image_processor, open_image
 
 
