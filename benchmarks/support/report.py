@@ -108,7 +108,7 @@ def processor() -> str:
 
 
 def name_processor(model_name: str, kernel: str) -> str:
-    """Include the instruction set, because virtual machines give several generations of a CPU the same name."""
+    """Return a CPU's name with its instruction set, since virtual machines give several generations one name."""
     model = " ".join(re.sub(r"\((R|TM)\)|\b(Processor|CPU)\b|@", "", model_name).split())
     return f"{model} with {kernel.removesuffix('-amd').upper()}"
 
