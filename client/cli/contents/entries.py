@@ -138,7 +138,9 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
         skipped = (f"{counts[name]:,} {reason}" for name, reason in _SKIPPED.items() if counts[name])
         say("; ".join([f"imported {counts['stored']:,} of {_count_entries(total)}", *skipped]))
     is_partial = job.has_errors or warning or counts["no_space"] or counts["unsaved"] or counts["unverifiable"]
-    return NOT_FOUND if is_partial else SUCCESS
+    # Under --max-age, every backup has some expired entries. One that has nothing else restores nothing.
+    is_too_old = counts["expired"] and not counts["stored"] and not counts["present"]
+    return NOT_FOUND if is_partial or is_too_old else SUCCESS
 
 
 def _list(cache: Client, arguments: argparse.Namespace, encoder: str | None = None) -> Listing:

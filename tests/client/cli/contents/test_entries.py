@@ -19,6 +19,7 @@ from edgecache.client.listing import Listing
 from edgecache.common.objectstore import pack
 from edgecache.node.api.http import entries as entries_api
 from edgecache.node.discovery.isolation_detector import IsolationDetector
+from edgecache.node.ordering.age_limit import AgeLimit
 from edgecache.node.tiers.additions import AdditionLog
 from edgecache.protocol import messages
 from edgecache.protocol.keys import digest_of, format_digest
@@ -285,6 +286,18 @@ async def test_an_import_that_does_not_fit_says_so(run, cache, cluster, serve):
     status, _, errors = await run("import", "backup", "--url", small.url)
     kept = len((await run("ls", "-q", "--url", small.url))[1].split())
     assert (status, f"{100 - kept} of 100 were evicted" in errors) == (1, True)
+
+
+async def test_an_import_fails_if_the_whole_backup_has_expired(run, backup, cluster, serve, monkeypatch):
+    far = await cluster.start("far", encoder=None, cluster="other", max_age_s=3600)
+    await serve(far)
+    monkeypatch.setattr(AgeLimit, "is_expired", lambda *_: True)
+    status, output, _ = await run("import", backup.path, "--url", far.url)
+    assert (status, output) == (1, f"imported 0 of {COUNT} entries; {COUNT} older than --max-age\n")
+    verdicts = iter([True])
+    monkeypatch.setattr(AgeLimit, "is_expired", lambda *_: next(verdicts, False))
+    status, output, _ = await run("import", backup.path, "--url", far.url)
+    assert (status, output) == (0, f"imported {COUNT - 1} of {COUNT} entries; 1 older than --max-age\n")
 
 
 async def test_an_invalidated_encoder_does_not_stop_the_others(run, cache, target):
