@@ -205,7 +205,7 @@ class Prober:
         self._pending[number].has_tcp_ping = True
         return [send, TcpPing(node, number)]
 
-    def probe_now(self, now: float, node: NodeId, digest: bytes) -> list[Action]:
+    def probe_now(self, now: float, node: NodeId, digest: bytes) -> list[SendDatagram]:
         """Return an action that probes `node` out of turn, to obtain the updates piggybacked on its ack.
 
         The list is empty if `node` is outside the ring or already being probed, or too many probes are pending.
