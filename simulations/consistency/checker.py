@@ -115,7 +115,7 @@ class HistoryChecker:
             await asyncio.gather(*map(workload.put, [*IDLE_KEYS, *KEYS[::2]]))
             await asyncio.sleep(UNSYNCED_S)
             for number in range(rounds):
-                first_write = len(workload.writes)
+                first_write, began_at = len(workload.writes), asyncio.get_running_loop().time()
                 if self._fleet.has_cloud and (not other_site.uploads or self._rng.random() < 0.5):
                     await other_site.upload_after_a_clear()
                 load = spawn(workload.generate())
@@ -136,7 +136,8 @@ class HistoryChecker:
                 await asyncio.sleep(SETTLE_S / 2)
                 await self._wait_for_trims()
                 # Large tables discard nothing, so only what a device took to another site can have been discarded.
-                self._excuse_distrust(workload, first_write, math.inf if self._overflows else faults.moved_at)
+                discardable_until = math.inf if self._overflows else faults.moved_at
+                self._excuse_distrust(workload, first_write, discardable_until, faults.injector.had_slow_link(began_at))
                 workload.mark_forks()
                 await self._check_settled(workload, faults, other_site)
                 if workload.violations:
@@ -159,7 +160,9 @@ class HistoryChecker:
                     while node.order.trimmer.needs_trim:  # noqa: ASYNC110
                         await asyncio.sleep(1)
 
-    def _excuse_distrust(self, workload: Workload, first_write: int, discardable_until: float) -> None:
+    def _excuse_distrust(
+        self, workload: Workload, first_write: int, discardable_until: float, had_slow_link: bool
+    ) -> None:
         """Allow each device that distrusted its data to have lost the encoders whose writes it could have missed.
 
         A disk that was out of order has missed writes too, even if its node has not. A node that started without
@@ -176,7 +179,7 @@ class HistoryChecker:
                 self._missed[device] = missed
                 workload.events["device that distrusted its data"] += 1
                 encoders |= {encoder for encoder, write in discardable if not write.is_known_to(device)}
-                if self._overflows and self._fleet.has_slow_link and is_any_outrun([each for _, each in discardable]):
+                if self._overflows and had_slow_link and is_any_outrun([each for _, each in discardable]):
                     encoders.add(None)
             for encoder, write in workload.writes:
                 if encoder in encoders or None in encoders:

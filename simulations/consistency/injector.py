@@ -200,6 +200,10 @@ class FaultInjector:
         recent = [fault for fault in self.faults if fault.ended_at >= since and fault.kind in kinds]
         return [fault for fault in recent if device is None or device in fault.side]
 
+    def had_slow_link(self, since: float) -> bool:
+        """Return whether any link is slow by nature, or has been slowed down after `since`."""
+        return self._fleet.has_slow_link or bool(self.find([FaultKind.SLOW_LINK], since))
+
     def are_connected(self, one: int, other: int, since: float) -> bool:
         """Return whether two devices have been running, and have been able to reach each other, ever `since`."""
         return not any(fault.ended_at >= since and fault.separates(one, other) for fault in self.faults)
