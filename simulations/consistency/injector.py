@@ -201,7 +201,7 @@ class FaultInjector:
         return [fault for fault in recent if device is None or device in fault.side]
 
     def had_slow_link(self, since: float) -> bool:
-        """Return whether any link is slow by nature, or has been slowed down after `since`."""
+        """Return whether the fleet has a permanently slow link, or a fault has slowed one after `since`."""
         return self._fleet.has_slow_link or bool(self.find([FaultKind.SLOW_LINK], since))
 
     def are_connected(self, one: int, other: int, since: float) -> bool:
