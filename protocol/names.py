@@ -28,6 +28,11 @@ def is_name(text: str) -> bool:
     return text.startswith(PREFIX)
 
 
+def hashes_to_name(file: bytes) -> bool:
+    """Return whether the digest of `file` may be that of a name."""
+    return file.startswith(_HASH_PREFIX)
+
+
 def digest_of_name(text: str) -> bytes:
     """Return the 32-byte digest for a `name:...` key. Raises `InvalidValue` if the name is invalid.
 

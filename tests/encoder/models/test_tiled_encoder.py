@@ -43,6 +43,15 @@ def test_features_are_the_models_image_tokens(tmp_path, kind, family, cosine_min
     assert isinstance(encoder.encode_batch([wrap_text("a cat")])[0], UnsupportedImage)
 
 
+def test_note_has_the_preprocessing_and_the_language_models_first_norm(tmp_path):
+    model, _ = save_vlm(tmp_path / "vlm", image_mean=[0.4, 0.5, 0.6], resample=2)
+    (features,) = load(f"int8:{tmp_path}/vlm").encode_batch([WIDE])
+    note = get_note(features)
+    expected = {"size": 64, "max_image_size": 32, "resample": 2, "image_mean": [0.4, 0.5, 0.6]}
+    assert json.loads(note["preprocessing"]).items() >= expected.items()
+    assert note["first_norm"].array().tolist() == model.model.text_model.layers[0].input_layernorm.weight[:32].tolist()
+
+
 def test_bits_and_recipe_are_pinned_on_every_kernel(tmp_path, monkeypatch):
     save_vlm(tmp_path / "vlm")
     monkeypatch.setitem(sys.modules, "transformers", None)
