@@ -55,7 +55,7 @@ def patch_handler(handler: Any, cache: ModelCache) -> None:
     library = getattr(handler, "_mtmd_cpp", None)
     if library is None:
         expected = "a chat handler that supports images, such as MTMDChatHandler(clip_model_path=FILE)"
-        raise InvalidValue(f"{type(handler).__name__}: expected {expected}")
+        raise InvalidValue(f"{type(handler).__name__}: expected {expected}, or a Llama and its encoder=")
     if isinstance(library, MtmdProxy):
         library = library.library
     if not _is_supported(library):

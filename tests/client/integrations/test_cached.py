@@ -424,3 +424,9 @@ def test_quantized_model_hits_from_its_first_call(tmp_path, option) -> None:
     assert torch.equal(first[0], ObservedModel(load()).generate_logits(chat[0]))
     assert all_equal(outputs, first)
     assert (runs, edgecache.cache_info(second.model).hits) == (0, 6)
+
+
+@pytest.mark.parametrize("model", [len, torch.nn.Identity()], ids=["function", "module"])
+def test_encoder_is_only_for_a_llama(model):
+    with pytest.raises(edgecache.InvalidValue, match=r"encoder is for a llama_cpp\.Llama"):
+        edgecache.cached(encoder="int8:vlm")(model)
