@@ -114,6 +114,7 @@ def test_chats_in_any_order_have_the_logits_of_transformers(site, options):
         [turn("user", by_digest(WIDE), "or", by_digest(WIDE))],
         [turn("user", QUESTION, by_url(to_data_url(draw_png(90, 100))))],
         [turn("system", "Be\nbrief."), *ask_about(WIDE)],
+        [turn("system", "Be brief. " * 23), *ask_about(WIDE)],  # The image spans position 256.
         [*ask_about(WIDE), turn("assistant", "A hill."), turn("user", by_digest(OTHER))],
     ]
     llama = open_kiosk(site, **options)
