@@ -10,9 +10,9 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
+from huggingface_hub import constants
 from numpy.typing import NDArray
 
-from ....common.hub_snapshots import find_snapshot
 from ....encoder.native.checkpoint import read_layout
 from ....protocol import tile_notes
 from ....protocol.errors import InvalidValue
@@ -26,10 +26,12 @@ _DTYPES: Final = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 # The language model and the tower both have layers with these names, so an adapter for one usually reaches the other.
 _SHARED_LAYERS: Final = ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj")
 _TOWER_LAYERS: Final = (*_SHARED_LAYERS, "self_attn.out_proj", "mlp.fc1", "mlp.fc2", "layer_norm1", "layer_norm2")
+_COMPARED_LAYERS: Final = (*_SHARED_LAYERS, "modality_projection.proj")
+_KEEP: Final = "Keep the tower, or save the whole model in a new directory and load it from there."
 _MERGE: Final = "Merge it into the whole model with merge_and_unload, save that model, and use it here and on a node."
 
 # A checkpoint is read once for each model, because a later training may replace its files.
-_checkpoints: WeakKeyDictionary[torch.nn.Module, Samples] = WeakKeyDictionary()
+_checkpoints: WeakKeyDictionary[torch.nn.Module, list[Samples]] = WeakKeyDictionary()
 
 
 def sample_weights(model: Any) -> Samples:
@@ -103,43 +105,60 @@ def _check_adapters_spare_tower(model: Any) -> None:
             path = f"model.vision_model.{name}"
             is_target = getattr(config, "target_modules", None) and check_target_module_exists(config, path)
             if is_target or any(f".{module}." in f".{path}." for module in retrained):
-                raise InvalidValue(f"the adapter {adapter!a} also changes the tower that the model lacks. {_MERGE}")
+                raise InvalidValue(
+                    f"the adapter {adapter!a} also targets the tower that the model lacks. {_MERGE} If it was trained "
+                    r'without a tower, limit its target_modules to the rest, as in ".*text_model.*\.(q|v)_proj".'
+                )
 
 
 def _sample_saved_tower(model: Any, owner: Any) -> Samples:
     """Return the sample of the tower in the model's checkpoint, or nothing if that is not on this device.
 
+    A model does not record its revision or subfolder, so its checkpoint is recognized by the weights that remain.
+
     Raises:
-        InvalidValue: If the model no longer is that checkpoint, so that its tower may have been another.
+        InvalidValue: If the model is none of the checkpoints, or could be several that have different towers.
     """
     if owner not in _checkpoints:
-        _checkpoints[owner] = _sample_checkpoint(model)
-    saved = _checkpoints[owner]
+        _checkpoints[owner] = list(filter(None, map(_sample_checkpoint, _list_checkpoints(model.name_or_path))))
+    if not _checkpoints[owner]:
+        return {}
+    towers = [saved[tile_notes.TOWER] for saved in _checkpoints[owner] if _has_weights(owner, saved)]
+    if not towers:
+        raise InvalidValue(
+            f"the model differs from {model.name_or_path}, as after merging an adapter, and the tower that it "
+            f"lacks may have changed too. {_KEEP}"
+        )
+    if not all(tile_notes.differ_only_in_dtype(towers[0], other) for other in towers):
+        raise InvalidValue(f"{model.name_or_path} has several checkpoints that differ only in their towers. {_KEEP}")
+    return {tile_notes.TOWER: towers[0]}
+
+
+def _has_weights(owner: torch.nn.Module, saved: Samples) -> bool:
     for name, weight in owner.named_parameters():
-        if name not in saved or not _is_plain(weight) or weight.is_meta:
-            continue
-        if not tile_notes.differ_only_in_dtype(_read_start(weight, len(saved[name])), saved[name]):
-            raise InvalidValue(
-                f"the model differs from {model.name_or_path}, as after merging an adapter, and the tower that it "
-                "lacks may have changed too. Keep the tower, or save the whole model and load it from that directory."
-            )
-    return {tile_notes.TOWER: saved[tile_notes.TOWER]} if saved else {}
+        is_comparable = name in saved and _is_plain(weight) and not weight.is_meta
+        if is_comparable and not tile_notes.differ_only_in_dtype(_read_start(weight, len(saved[name])), saved[name]):
+            return False
+    return True
 
 
-def _sample_checkpoint(model: Any) -> Samples:
-    """Return samples of the checkpoint's tower, and of the language model's `_SHARED_LAYERS` by their names."""
+def _list_checkpoints(name: str) -> list[Path]:
+    """Return the directories on this device from which `from_pretrained(name)` may have loaded a model."""
+    roots = [Path(name)]
+    if not name or not roots[0].is_dir():
+        roots = list((Path(constants.HF_HUB_CACHE) / f"models--{name.replace('/', '--')}").glob("snapshots/*"))
+    return roots + [config.parent for root in roots for config in root.glob("*/config.json")]
+
+
+def _sample_checkpoint(directory: Path) -> Samples:
+    """Return samples of the checkpoint's tower, and of its `_COMPARED_LAYERS` by their names."""
     samples: Samples = {}
     count = tile_notes.SAMPLE_VALUES[tile_notes.TOWER]
     with suppress(OSError, ValueError):  # The files are gone, lack the tower or have quantized weights.
-        directory: Path | None = Path(model.name_or_path)
-        if not model.name_or_path or not Path(model.name_or_path).is_dir():
-            directory = find_snapshot(model.name_or_path, getattr(model.config, "_commit_hash", None))
-        if directory is None:
-            return samples
         layout = read_layout(directory)
         pieces = [layout.inside[name].read_start(count) for name in tile_notes.order_tensors(layout.inside)]
         samples[tile_notes.TOWER] = np.concatenate(pieces)
         for name, tensor in layout.beside.items():
-            if name.removesuffix(".weight").endswith(_SHARED_LAYERS):
+            if name.removesuffix(".weight").endswith(_COMPARED_LAYERS):
                 samples[name] = tensor.read_start(count)
     return samples

@@ -112,6 +112,11 @@ def test_refusal_has_its_status_and_cause(client, image, status, cause, stream):
     assert raised.value.status_code == status
 
 
+def test_option_that_the_model_lacks_is_refused_with_its_cause(client):
+    with pytest.raises(openai.BadRequestError, match="logits_all"):
+        client.chat.completions.create(model="guide", messages=[turn("user", "Hi")], logprobs=True, top_logprobs=1)
+
+
 def test_caller_needs_the_api_key(client):
     with pytest.raises(openai.AuthenticationError):
         ask(client.with_options(api_key="wrong"), by_digest(b"unknown"))

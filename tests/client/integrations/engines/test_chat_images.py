@@ -58,7 +58,7 @@ def test_only_a_trusted_chat_has_the_image_parts_of_transformers(field, image):
 @pytest.mark.parametrize(
     "messages",
     [
-        [], None, "Hello", [{"content": "Hello"}], [{"role": "user", "content": 7}], [turn("user", None)],
+        [], None, "Hello", [{"content": "Hello"}], [{"role": "user", "content": {"text": "Hi"}}], [turn("user", None)],
         [{"role": "user", "content": ["Hello"]}], [turn("user", {"type": "text"})], [turn("user", {"text": "Hello"})],
         [turn("user", {"type": "input_audio"})], [turn("user", {"type": "image_url"})],
         [turn("user", by_url(URL, "Low"))],

@@ -138,6 +138,11 @@ def test_speculative_decoding_gives_the_greedy_answer(site, model, method):
     assert b"edgecache" not in pickle.dumps(model)
 
 
+def test_number_is_text(site, model):
+    prompts = [prepare_chat(model, site.processor, chat(text=text), client=site.client) for text in (3, "3")]
+    assert torch.equal(prompts[0].input_ids, prompts[1].input_ids)
+
+
 def test_chat_without_images_is_plain_text(site, model):
     inputs = prepare(site, model)
     assert torch.equal(inputs["inputs_embeds"], model.get_input_embeddings()(inputs["input_ids"]))
@@ -215,6 +220,25 @@ def test_removed_tower_is_sampled_from_its_file(site, model, tmp_path, dtype):
     assert torch.equal(prepare(site, kiosk, DIGEST).inputs_embeds, expected), "the new files are not the kiosk's"
 
 
+@pytest.mark.parametrize("place", ["revision", "subfolder"])
+@pytest.mark.parametrize("is_tower_only", [False, True])
+def test_removed_tower_is_not_mistaken_for_another_checkpoints(
+    site, model, tmp_path, monkeypatch, place, is_tower_only
+):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    name, folders = str(tmp_path), [tmp_path, tmp_path / "checkpoint-1"]
+    if place == "revision":
+        name, folders = "museum/guide", [tmp_path / "models--museum--guide/snapshots" / each for each in "ab"]
+    same = load_without_tower(model, folders[0])
+    model.model.vision_model.post_layernorm.weight.mul_(2)
+    model.model.text_model.layers[0].self_attn.q_proj.weight.mul_(1 if is_tower_only else 2)
+    tuned = load_without_tower(model, folders[1])
+    same.name_or_path = tuned.name_or_path = name
+    with pytest.raises(InvalidValue, match="several checkpoints" if is_tower_only else "another tower"):
+        prepare(site, tuned, DIGEST, encoder="hf:vlm")
+    assert is_tower_only or prepare(site, same, DIGEST, encoder="hf:vlm").input_ids.numel()
+
+
 def test_model_without_a_tower_must_be_its_checkpoint(site, model, tmp_path):
     kiosk = load_without_tower(model, tmp_path)
     kiosk.model.text_model.layers[1].self_attn.v_proj.weight.add_(0.001)
@@ -261,7 +285,7 @@ def test_lora_that_reaches_the_tower_is_refused(site, model, how, removal):
 def test_adapter_that_retrains_the_removed_tower_is_refused(site, model):
     adapted = add_lora(model, "peft", target_modules=["o_proj"], modules_to_save=["post_layernorm"])
     model.model.vision_model = None
-    with pytest.raises(InvalidValue, match="also changes the tower"):
+    with pytest.raises(InvalidValue, match="also targets the tower"):
         prepare(site, adapted, DIGEST, encoder="hf:vlm")
 
 

@@ -393,3 +393,9 @@ def test_model_is_freed_without_the_garbage_collector(site):
         assert reference() is None
     finally:
         gc.enable()
+
+
+def test_another_tokenizer_is_refused(site):
+    tokenizer = llama_cpp.llama_tokenizer.LlamaHFTokenizer(site.processor.tokenizer)
+    with pytest.raises(InvalidValue, match="without tokenizer="):
+        open_kiosk(site, tokenizer=tokenizer)
