@@ -58,5 +58,5 @@ def test_kiosk_answers_from_a_library_and_through_a_helper(nodes, tmp_path, monk
     with SyncClient(kiosk.url) as client:
         assert client.forget(tmp_path / "snapshot.png")
         assert client.has(sha256(exhibit).hexdigest(), encoder="hf:vlm")
-    with pytest.raises(SystemExit, match="Pass the image's file"):
+    with pytest.raises(SystemExit, match="edgecache put"):
         ask(sha256(snapshot).hexdigest())

@@ -112,6 +112,12 @@ def test_refusal_has_its_status_and_cause(client, image, status, cause, stream):
     assert raised.value.status_code == status
 
 
+def test_both_names_of_the_length_limit_apply(client):
+    options = {"model": "guide", "messages": [turn("user", "Hi")], "extra_body": {"grammar": "root ::= [a-z]{60}"}}
+    for name in "max_tokens", "max_completion_tokens":
+        assert client.chat.completions.create(**options, **{name: 3}).usage.completion_tokens == 3
+
+
 def test_option_that_the_model_lacks_is_refused_with_its_cause(client):
     with pytest.raises(openai.BadRequestError, match="logits_all"):
         client.chat.completions.create(model="guide", messages=[turn("user", "Hi")], logprobs=True, top_logprobs=1)

@@ -148,11 +148,18 @@ def test_chat_without_images_is_plain_text(site, model):
     assert torch.equal(inputs["inputs_embeds"], model.get_input_embeddings()(inputs["input_ids"]))
 
 
-@pytest.mark.parametrize(("digest", "remedy"), [("ab" * 32, "Pass the image's file"), ("ab" * 6, "the whole digest")])
+@pytest.mark.parametrize(("digest", "remedy"), [("ab" * 32, "edgecache put"), ("ab" * 6, "the whole digest")])
 def test_unknown_digest_is_refused(site, model, digest, remedy):
     with pytest.raises(Refused, match=remedy) as raised:
         prepare(site, model, digest)
     assert raised.value.status == 404
+
+
+def test_mistyped_encoder_is_not_mistaken_for_a_missing_photograph(site, model):
+    with pytest.raises(Refused, match="knows no encoder hf:vml"):
+        prepare(site, model, DIGEST, encoder="hf:vml")
+    with pytest.raises(Refused, match="edgecache put"):
+        prepare(site, model, "ab" * 32, encoder="hf:vlm")
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
