@@ -22,8 +22,9 @@ from pathlib import Path
 
 from ...common.bounded_dict import BoundedDict
 from ...common.escaping import csv_cell
-from ...protocol.function_encoders import FIRST_ORIGIN_DIGEST, holds_calls
+from ...protocol.function_encoders import ORIGIN_NOTE, holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
+from ...protocol.notes import note_to_dict
 from ...protocol.payload import PAYLOAD_BYTES_MAX, Payload
 from ..tiers.memory import arena
 from .bookkeeping import is_request
@@ -103,10 +104,11 @@ class AccessRecorder:
         A new secret gets no row. Its memory is added to the size of the next result, so that a replay accounts for it.
         """
         key = payload.key
-        if not holds_calls(key.encoder) or key.digest == FIRST_ORIGIN_DIGEST:
+        if not holds_calls(key.encoder):
             return
         if not is_request(key.encoder, payload):
-            self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
+            if ORIGIN_NOTE not in note_to_dict(payload.note()):  # A record of origins belongs to no result.
+                self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
         else:
             nbytes = payload.nbytes + (self._bookkeeping.popleft() if self._bookkeeping else 0)
             self._log.add_row(key.digest, key.encoder, _EntrySize(min(nbytes, PAYLOAD_BYTES_MAX)))

@@ -215,6 +215,17 @@ def document() -> _Json:
                     body={"application/json": {"schema": _ref(api.Invalidation)}},
                 )
             },
+            "/v1/origins": {
+                "post": {
+                    "operationId": "reportOrigin",
+                    "summary": "Tell the node whether the program that runs a cached function has been edited",
+                    "requestBody": {
+                        "required": True,
+                        "content": {"application/json": {"schema": _ref(api.OriginReport)}},
+                    },
+                    "responses": {"204": {"description": "Noted"}} | _problem_refs((400, 401, 403, 413, 415, 503)),
+                }
+            },
             "/v1/members": _get_path(
                 "getMembers",
                 "List the members with their encoders and counters, which are null after a one-second timeout",
@@ -466,7 +477,7 @@ _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
     api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.ReusedFrames, api.Similar, api.Stats, api.Stored,
-    api.StoredBatch, api.Locations, api.Deletions,
+    api.StoredBatch, api.Locations, api.Deletions, api.OriginReport,
     EntryPage, ImportResult,
 )  # fmt: skip
 

@@ -1,9 +1,10 @@
-"""Bundles a node's encoder state: `EncoderRegistry`, `VersionTable` and `EncoderResolver`."""
+"""Bundles a node's encoder state: `EncoderRegistry`, `VersionTable`, `EncoderResolver` and `EditedFunctions`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from .edited_functions import EditedFunctions
 from .registry import EncoderRegistry, Revision
 from .resolver import EncoderResolver
 from .version_table import VersionTable
@@ -18,3 +19,4 @@ class Versions:
         self.registry = EncoderRegistry(self.revision, count_entries)
         self.table = VersionTable(self.revision, self.registry)
         self.resolver = EncoderResolver(self.revision, self.registry, self.table)
+        self.edits = EditedFunctions(self.revision)
