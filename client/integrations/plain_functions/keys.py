@@ -18,9 +18,11 @@ from typing import Any, Final
 from ....compat import object_state
 from ...call_keys.bytecode import is_library, package_of
 from ...call_keys.containers import take_apart
-from ...call_keys.hashing import DEPTH_MAX, Unhashable, hash_value, is_inert
+from ...call_keys.hashing import DEPTH_MAX, Unhashable, hash_value, is_inert, is_pure_python
 from ...call_keys.image_arguments import MEDIA_SUFFIX, Source, identify_object, identify_path
 from ...call_keys.torch_mode import TorchMode
+from .contents import identify_weight_files
+from .native_models import HiddenContents, describe_native_model, is_native_model
 
 # A word that names a directory with more entries than this bypasses the cache.
 DIRECTORY_ENTRIES_MAX: Final = 10_000
@@ -31,6 +33,7 @@ _SCALARS: Final = frozenset({type(None), bool, int, float})
 # Their image transforms and processors are fingerprinted like models.
 _PREPROCESSING_PACKAGES: Final = frozenset({"open_clip", "timm", "torchvision", "transformers"})
 _REMEDY: Final = "pass key= or ignore= to cached(), or, if it is a method's instance, name that parameter self"
+_BIND: Final = "Wrap the bound method instead, as in cached(instance.method, name=..., version=...)."
 
 _log = logging.getLogger(__name__)
 _tokens: dict[int, bytes] = {}  # By the ID of a live object.
@@ -125,7 +128,8 @@ class ArgumentKey:
         self.path_types[path] = type(value).__name__
         # A bare word may be a prompt or an option that matches a file by accident, so it stays in the key.
         is_bare = isinstance(value, str) and not os.path.dirname(path) and not _is_media(path)
-        return "file", self._sources[path].digests, value if is_bare else None
+        digests = self._sources[path].digests
+        return "file", digests, value if is_bare else None, *identify_weight_files(path, digests[0])
 
     def _describe_text(self, value: object, text: str, mode: int) -> object:
         """Describe a string or path that is not a regular file. `mode` is 0 if it does not exist."""
@@ -149,6 +153,11 @@ def describe_instance(value: Any) -> object:
         return value.__module__.replace("__mp_main__", "__main__"), value.__qualname__
     if _is_module(value):
         return describe_held_model(value)
+    if is_native_model(type(value)):
+        try:
+            return describe_native_model(value, sets_all_inputs=False)
+        except HiddenContents as error:
+            raise Unhashable(f"cannot read the instance's {type(value).__name__} ({error})") from None
     reason = ""
     if is_model(value):
         try:
@@ -156,10 +165,11 @@ def describe_instance(value: Any) -> object:
         except Unhashable as error:
             reason = f" ({error})"
     if id(value) not in _tokens:
-        try:
-            weakref.finalize(value, _tokens.pop, id(value), None)
-        except TypeError:
-            raise Unhashable(f'the instance holds a {type(value).__name__}; use ignore="self" or key=') from None
+        cls = type(value)
+        is_native = package_of(cls.__module__) not in sys.stdlib_module_names and not is_pure_python(cls)
+        if is_native or not cls.__weakrefoffset__:  # A C extension may change its state with every call.
+            raise Unhashable(f"the instance holds a {cls.__name__}. {_BIND}")
+        weakref.finalize(value, _tokens.pop, id(value), None)
         _tokens.setdefault(id(value), os.urandom(16))
         _warn_not_shared(type(value).__name__, reason)
     return _tokens[id(value)]
@@ -170,10 +180,7 @@ def describe_held_model(model: object) -> object:
     try:
         return describe_model(model)
     except Unhashable as error:
-        raise Unhashable(
-            f"the instance's {type(model).__name__} has no fingerprint ({error}). If name and version identify the "
-            'model, pass ignore="self" to cached()'
-        ) from None
+        raise Unhashable(f"the instance's {type(model).__name__} has no fingerprint ({error}). {_BIND}") from None
 
 
 def is_model(value: object) -> bool:
@@ -194,10 +201,10 @@ def describe_model(value: object) -> object:
 def _warn_not_shared(kind: str, reason: str) -> None:
     _log.warning(
         "A cached method's instance holds a %s, which cannot be hashed%s, so its results are not shared with other "
-        "instances or processes, and changes inside that object go unseen. Pass key= to cached(), or "
-        'ignore="self" if all instances have the same model.',
+        "instances or processes, and changes inside that object go unseen. %s",
         kind,
         reason,
+        _BIND,
     )
 
 

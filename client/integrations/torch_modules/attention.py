@@ -16,7 +16,7 @@ from torch import nn
 
 from ...call_keys.bytecode import find_references, is_library, package_of
 from ...call_keys.hashing import Unhashable
-from .guards import MISSING, Guards
+from ..guards import MISSING, Guards
 
 _SETTING: Final = "_attn_implementation"
 # Any other name is a program's own addition to the registry, whose code the fingerprint covers.

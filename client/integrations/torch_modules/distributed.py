@@ -16,7 +16,7 @@ from torch import nn
 
 from ...call_keys.bytecode import find_references, package_of
 from ...call_keys.hashing import Unhashable
-from .guards import Guards
+from ..guards import Guards
 from .object_graph import ObjectGraph
 
 IS_SHARDED: Final = "the model's weights are sharded across processes"

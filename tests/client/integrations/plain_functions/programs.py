@@ -11,7 +11,7 @@ from types import ModuleType
 import edgecache
 from edgecache.client.integrations.plain_functions import code_digests, local_imports, origin_tracker
 
-from tests.client.integrations.fake_client import settled
+from tests.client.integrations.fake_client import FakeClient, settled
 
 HEAD = """
 import argparse, collections, dataclasses, enum, functools, io, logging, os, random, sys, threading, time, typing
@@ -40,6 +40,26 @@ def load(source, device, client=None):
     module.cached = edgecache.cached(name="model", version="1", client=client) if client else lambda f, **_: f
     exec(compile(text, filename, "exec"), vars(module))  # noqa: S102
     return module.embed
+
+
+def run(statement):
+    """Execute `statement` in the program that was loaded last."""
+    exec(compile(statement, "<change>", "exec"), vars(sys.modules["own_program"]))  # noqa: S102
+
+
+def check_change(source, change, before_start=lambda: None):
+    """Check that `change` alters the next result, and that the results before and after it hit after a restart."""
+    client, results = FakeClient(), []
+    for hits in 2, 4:
+        before_start()
+        embed = load(source, 0, client)
+        before = embed(7)
+        assert embed(7) == before
+        run(change)
+        results.append((before, after := embed(7)))
+        assert embed(7) == after != before, f"the result is still {before}"
+        assert (embed.cache_info().hits, embed.cache_info().bypasses) == (hits, {}), embed.cache_info()
+    assert results[0] == results[1]
 
 
 def write(path, text):

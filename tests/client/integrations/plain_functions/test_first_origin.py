@@ -1,15 +1,19 @@
-"""Only a version's first origin is visible to `get`, and the others are told why."""
+"""Only a version's first origin is visible to `get`, and only on a node where no later one has run since."""
 
 import os
+from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 
 import edgecache
 import numpy as np
-from edgecache import SyncClient
-from edgecache.client.integrations.plain_functions import first_origin
+import pytest
+from edgecache import Refused, SyncClient
+from edgecache.client.integrations.plain_functions import first_origin, origin_tracker
 from edgecache.client.requests import LocateRequest
 
 from tests.client.integrations.fake_client import FakeClient, settled
+from tests.system.nodes import until
 
 from .helpers import cache as cache
 from .helpers import environment as environment
@@ -21,18 +25,96 @@ def define(client, name="model", scale=1, offset=0):
     return edgecache.cached(lambda _: np.full(4, scale + offset, "f4"), name=name, version="1", client=client)
 
 
-def test_get_sees_only_the_first_origin_until_the_version_is_cleared(cache, url, photos):
+def find_all(client, name, photos):
+    """Return the first value of each photograph's result, after checking that all kinds of read agree."""
+    paths = list(map(Path, photos))
+    found = [client.get(path, encoder=name) for path in paths]
+    assert [client.has(path, encoder=name) for path in paths] == [each is not None for each in found]
+    return [each and each.array.max() for each in found]
+
+
+def check_refused(client, name, photo):
+    for encoder in name, f"function:{name}":
+        for version in None, "1":
+            for read in client.get, client.has, client.similar:
+                with pytest.raises(Refused, match="Change its version, or undo the edit") as raised:
+                    read(Path(photo), encoder=encoder, version=version)
+                assert raised.value.status == 409
+            with pytest.raises(Refused, match="undo the edit"):
+                client.get_many(
+                    [sha256(Path(photo).read_bytes()).digest(), bytes(32)], encoder=encoder, version=version
+                )
+
+
+def test_get_is_refused_from_an_edit_until_it_is_undone(cache, url, photos):
+    name = os.urandom(8).hex()
+    define(cache, name)(photos[0])
+    assert find_all(cache, name, photos) == find_all(cache, f"function:{name}", photos) == [1, None]
+    with SyncClient(url) as other:
+        edited = define(other, name, scale=2)
+        assert [edited(photo)[0] for photo in photos * 2] == [2] * 4
+        assert edited.cache_info().hits == 2
+    check_refused(cache, name, photos[0])
+    with SyncClient(url) as other:
+        undone = define(other, name)
+        assert (undone(photos[0])[0], undone.cache_info().hits) == (1, 1)
+    assert find_all(cache, name, photos) == [1, None]
+
+
+def test_clear_ends_a_refusal_and_makes_the_next_origin_the_first(cache, url, photos):
     name = os.urandom(8).hex()
     define(cache, name)(photos[0])
     cache.stats()  # This waits for the result to be stored.
     with SyncClient(url) as other:
         edited = define(other, name, scale=2)
-        assert [edited(photo)[0] for photo in photos * 2] == [2] * 4
-        assert edited.cache_info().hits == 2
-        assert [other.has(Path(photo), encoder=name) for photo in photos] == [True, False]
+        edited(photos[0])
+        assert other.forget(Path(photos[0]), encoder=name)
         edited.cache_clear()
+        assert find_all(other, name, photos) == [None, None]
         edited(photos[1])
-        assert other.get(Path(photos[1]), encoder=name).array.max() == 2
+        assert find_all(other, name, photos) == [None, 2]
+
+
+def test_service_that_keeps_running_ends_the_refusal_of_a_trial(cache, url, photos, monkeypatch):
+    monkeypatch.setattr(first_origin, "ANNOUNCE_S", 0)
+    service = define(cache, name := os.urandom(8).hex())
+    service(photos[0])
+    cache.stats()
+    with SyncClient(url) as other:
+        define(other, name, scale=2)(photos[0])
+    service(photos[0])
+
+    def is_served():
+        with suppress(Refused):
+            return cache.has(Path(photos[0]), encoder=name)
+
+    until(is_served, "the end of the refusal")
+
+
+@pytest.mark.parametrize("is_loaded_first", [False, True])
+def test_model_that_was_loaded_before_the_call_is_no_edit(url, photos, is_loaded_first):
+    name = os.urandom(8).hex()
+
+    def start(client, *, is_loaded):
+        model = np.ones(4, "f4") if is_loaded else None
+
+        def embed(_):
+            nonlocal model
+            if model is None:
+                model = np.ones(4, "f4")
+            return 3 * model
+
+        origin_tracker.get_tracker.cache_clear()
+        origin_tracker._recent_fills.clear()
+        return edgecache.cached(embed, name=name, version="1", client=client)
+
+    for is_loaded, inputs in (is_loaded_first, photos[:1]), (not is_loaded_first, photos), (False, photos):
+        with SyncClient(url) as client:
+            for photo in inputs:
+                start(client, is_loaded=is_loaded)(photo)
+            assert find_all(client, name, inputs) == [3] * len(inputs)
+    with SyncClient(url) as client:
+        assert all(start(client, is_loaded=each).is_cached(photo) for each in (False, True) for photo in photos)
 
 
 def test_each_variable_is_named_once(caplog):
@@ -62,3 +144,11 @@ def test_lost_record_is_stored_again(monkeypatch):
         embed(number)
         settled()
         assert len(client.stored) == 2
+
+
+def test_other_weights_are_no_reason_to_ignore_a_model(caplog):
+    client = FakeClient()
+    for model in [pytest.importorskip("torch").nn.Linear(1, 1) for _ in range(2)]:
+        edgecache.cached(lambda _: model.weight.item(), name="model", version="1", client=client)(1)  # noqa: B023
+    assert "because of model." in caplog.text
+    assert "ignore" not in caplog.text

@@ -7,8 +7,8 @@ import edgecache
 import pytest
 import torch
 import transformers as t
+from edgecache.client.integrations.guards import Guards
 from edgecache.client.integrations.torch_modules.attention import check_attention
-from edgecache.client.integrations.torch_modules.guards import Guards
 from torch import nn
 from transformers.integrations import sdpa_attention
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS

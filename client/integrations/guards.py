@@ -1,14 +1,15 @@
-"""Detects changes to the Python objects that a fingerprint was computed from, much faster than recomputing it."""
+"""Detects changes to the Python objects that a digest was computed from, much faster than recomputing it."""
 
 from __future__ import annotations
 
 import weakref
+from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from itertools import chain, repeat
 from operator import is_
 from typing import Any, Final
 
-from .attributes import Attributes
+from ..call_keys.hashing import list_slots
 
 MISSING: Final = object()
 
@@ -41,7 +42,7 @@ class Guards:
         return members
 
     def read_items(self, mapping: Mapping[Any, Any]) -> dict[Any, Any]:
-        if type(mapping) is Attributes:  # Its own views would be checked in Python.
+        if isinstance(mapping, dict) and type(mapping) not in (dict, OrderedDict):  # Its own views run in Python.
             names = self.read_members(dict.keys(mapping))
             return dict(zip(names, self.read_members(dict.values(mapping)), strict=True))
         keys = self.read_members(mapping)
@@ -50,6 +51,13 @@ class Guards:
     def read_attribute(self, owner: object, name: str) -> Any:
         """Return an attribute of `owner`, or `MISSING`."""
         return _record(self._attributes, self._proxies.get(id(owner), owner), name, getattr(owner, name, MISSING))
+
+    def read_object(self, owner: object) -> dict[str, Any]:
+        """Guard the class and every attribute of `owner`, and return the items of its `__dict__`."""
+        for name in "__class__", *list_slots(type(owner)):
+            self.read_attribute(owner, name)
+        attributes = self.read_attribute(owner, "__dict__")
+        return {} if attributes is MISSING else self.read_items(attributes)
 
     def read_variable(self, scope: dict[str, Any], name: str) -> Any:
         """Return one item of `scope`, or `MISSING`. The other items may change."""
