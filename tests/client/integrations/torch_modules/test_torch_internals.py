@@ -11,7 +11,7 @@ import edgecache
 import pytest
 import torch
 from edgecache.client.integrations.torch_modules import methods as modules
-from edgecache.client.integrations.torch_modules import random_draws, torch_internals
+from edgecache.client.integrations.torch_modules import random_operators, torch_internals
 from torch import nn
 from torch.utils import _python_dispatch, _pytree
 
@@ -26,7 +26,7 @@ def probe_again():
     def forget():
         torch_internals._find_changed_api.cache_clear()
         torch_internals._define_dispatch_mode.cache_clear()
-        random_draws._can_trace_torch.cache_clear()
+        random_operators.can_trace_torch.cache_clear()
 
     forget()
     with torch.no_grad():
@@ -89,7 +89,7 @@ def test_installed_torch_passes_every_probe_whatever_the_caller_has_enabled():
 def test_probes_draw_no_random_number():
     before = torch.get_rng_state()
     torch_internals.check_internals()
-    assert random_draws._can_trace_torch()
+    assert random_operators.can_trace_torch()
     assert torch.equal(torch.get_rng_state(), before)
 
 
@@ -155,10 +155,10 @@ def test_tracer_of_random_operators(is_missing, monkeypatch, caplog):
     if is_missing:
         bind = torch_internals.bind_arguments
         monkeypatch.setattr(
-            random_draws, "bind_arguments", lambda op, *rest: bind(Hiding(op, ["_schema"], MISSING), *rest)
+            random_operators, "bind_arguments", lambda op, *rest: bind(Hiding(op, ["_schema"], MISSING), *rest)
         )
     else:
-        monkeypatch.setattr(random_draws, "create_dispatch_mode", lambda _: torch.no_grad())
+        monkeypatch.setattr(random_operators, "create_dispatch_mode", lambda _: torch.no_grad())
     model = edgecache.cached(Net(after=torch.rand_like), client=(client := FakeClient()))
     (company := threading.Thread(target=(done := threading.Event()).wait)).start()
     try:
