@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from itertools import chain, repeat
 from operator import is_
@@ -12,6 +11,12 @@ from typing import Any, Final
 from ..call_keys.hashing import list_slots
 
 MISSING: Final = object()
+
+
+class HidingDict(dict[str, Any]):
+    """A dictionary whose own views run in Python and omit some items. `Guards` reads all of its items instead."""
+
+    __slots__ = ()
 
 
 class Guards:
@@ -42,7 +47,7 @@ class Guards:
         return members
 
     def read_items(self, mapping: Mapping[Any, Any]) -> dict[Any, Any]:
-        if isinstance(mapping, dict) and type(mapping) not in (dict, OrderedDict):  # Its own views run in Python.
+        if isinstance(mapping, HidingDict):
             names = self.read_members(dict.keys(mapping))
             return dict(zip(names, self.read_members(dict.values(mapping)), strict=True))
         keys = self.read_members(mapping)

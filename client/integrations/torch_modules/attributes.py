@@ -17,6 +17,7 @@ from typing import Any, Final, SupportsIndex
 
 from torch import nn
 
+from ..guards import HidingDict
 from ..model_cache import ModelCache
 
 SAVED_WRAPPERS_ATTRIBUTE: Final = "_edgecache_wrappers"
@@ -55,7 +56,7 @@ class MethodWrapper:
             hide_wrappers(self.module)
 
 
-class Attributes(dict[str, Any]):
+class Attributes(HidingDict):
     """A module's `__dict__`, whose listings and copies omit our entries. `dict.items` and `dict.values` show them."""
 
     __slots__ = ()
