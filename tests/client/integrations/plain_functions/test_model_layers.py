@@ -217,3 +217,12 @@ def test_only_the_models_that_the_code_can_load_count(call):
     run("get_model('text')")
     embed(1)
     assert embed.cache_info().hits == ("str" not in call)
+
+
+def test_loader_in_a_closure_counts_like_a_global():
+    source = f"SIZE = 4{LOADER}embed = cached((lambda get: lambda x: x * get('a')[1].weight.item())(get_model))"
+    check_change(source, "get_model('a')[1].weight.fill_(5)")
+    embed = load(source, 0, FakeClient())
+    embed(1)
+    run("get_model('text')")
+    assert embed.is_cached(1)
