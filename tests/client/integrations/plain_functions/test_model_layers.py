@@ -7,6 +7,7 @@ import weakref
 import pytest
 import torch
 from edgecache.client.integrations.plain_functions import model_layers
+from edgecache.client.integrations.plain_functions.access_paths import list_fixed_arguments
 
 from tests.client.integrations.fake_client import FakeClient
 
@@ -206,6 +207,14 @@ def test_private_attribute_of_a_library_counts_if_forward_only_reads_it(tmp_path
         model[0]._factor = 2
         embed = cached(lambda x: model(x))"""
     check_change(source, "model[0]._factor = 3")
+
+
+def test_model_that_is_called_at_once_counts_alone():
+    source = f"""SIZE = 4{LOADER}
+get = functools.cache(lambda name: get_model(name)[1])
+embed = cached(lambda x: get("a")(torch.tensor([float(x)])).item())"""
+    code = load(source, 0).__code__
+    assert [[each.argument for each in call] for call in list_fixed_arguments(code, "get")] == [["a"]]
 
 
 @pytest.mark.parametrize("call", ["get_model('a')", "get_model(NAME)", "get_model(name=NAME)", "get_model(str(NAME))"])
