@@ -39,6 +39,10 @@ class StampClock:
         """Return the lowest stamp that a write can get at the Unix time `wall_s`."""
         return max(self.latest, int(min(wall_s, WALL_S_MAX) * STAMPS_PER_S))
 
+    def read_lead(self, wall_s: float) -> int:
+        """Return by how many stamps `read` is ahead of the Unix time `wall_s`."""
+        return self.read(wall_s) - int(min(max(wall_s, 0), WALL_S_MAX) * STAMPS_PER_S)
+
     def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> int:
         """Advance past the floor of `fence`, and return `read(wall_s)`.
 

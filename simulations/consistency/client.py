@@ -87,6 +87,16 @@ class FailoverClient:
             kept_by = device if upload_s and self._rng.random() >= LOST_BODIES else None
         raise FenceExpired(f"a write was rejected {ATTEMPTS_MAX} times")
 
+    async def abandon(self, attempt: Attempt, device: int) -> None:
+        """Run `attempt` on `device` and give up on it, as after a response that says that it may still take effect."""
+        fence = self._clock.fence(self._clock.new_request(), self._now())
+        if device in self._fleet.responsive_devices():
+            response = self._fleet.serve(device, attempt, device, fence)
+            await asyncio.wait([response], timeout=SILENCE_S)
+            self._read_clock(device)
+        self._clock.abandon(fence)
+        self._events["quickly abandoned attempt"] += 1
+
     async def _wait_for(self, response: asyncio.Task[None], device: int) -> bool:
         """Return whether `device` responds. If it is paused, the request stays in its socket buffer."""
         while not (await asyncio.wait([response], timeout=SILENCE_S))[0]:

@@ -43,6 +43,7 @@ class FaultRow:
 
 
 _NO_HISTORY = "It adds overwrites to a partition or a shutdown. This checker has both faults, but no history of values."
+_NO_FENCES = "This checker's writes have no fences, so a client that gives up changes no stamp."
 
 FAULT_TABLE: Mapping[str, FaultRow] = MappingProxyType(
     {
@@ -68,6 +69,11 @@ FAULT_TABLE: Mapping[str, FaultRow] = MappingProxyType(
             Target.DEVICE,
             "A device misses a burst of puts, and rewrites some of the keys before it can catch up.",
             {Checker.SOAK: _NO_HISTORY, Checker.PROMISES: _NO_HISTORY},
+        ),
+        "failing writes": FaultRow(
+            Target.DEVICE,
+            "Programs give up on many writes a second, usually on a device that is cut off.",
+            {Checker.SOAK: _NO_FENCES, Checker.PROMISES: _NO_FENCES},
         ),
         # Storage
         "full disk": FaultRow(Target.DISKS, "File systems have no room for new files."),

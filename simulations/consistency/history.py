@@ -107,6 +107,19 @@ class History:
                 return f"stale read: {reader} returned ({source}) after ({later})"
         return None
 
+    def find_held_puts(self, device: int, started_at: float) -> list[RecordedWrite]:
+        """Return the latest writes if all are puts that have replicas, and that `device` knew of at `started_at`."""
+        latest = [write for write in self._winners() if not write.is_fill]
+        is_known = all(write.acknowledged_at < started_at and write.is_known_to(device) for write in latest)
+        return latest if is_known and self._is_put_held() else []
+
+    def check_upload(self, value: int, device: int, put: RecordedWrite) -> str | None:
+        """Return why an upload must not have returned `value` while `put` could be fetched, or None if it may."""
+        for fill in self.writes:
+            if fill.is_fill and fill.value == value:
+                return f"outrun put: n{device} answered an image with ({fill}) after ({put})"
+        return None
+
     def check_settled(self, values: list[int | None], orphans: Collection[int] = ()) -> str | None:
         """Return why the devices of a healed, idle cluster must not return `values`, or None if they may.
 
