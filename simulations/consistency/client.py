@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from ...protocol.fences import Fence, FenceExpired, WriteClock
+from ...protocol.fences import STAMPS_PER_S, Fence, FenceExpired, WriteClock
 
 if TYPE_CHECKING:
     from .fleet import Fleet
@@ -58,44 +58,53 @@ class FailoverClient:
         if self._is_slow and self._rng.random() < SLOW_UPLOADS:
             upload_s = self._rng.uniform(0, UPLOAD_MAX_S)
         kept_by = None
+        was_late = False
         for _ in range(ATTEMPTS_MAX):
+            await self._wait_for_floor()
             if device is None or device in silent or not self._fleet.cluster.is_running(device):
                 candidates = [other for other in self._fleet.running_devices() if other not in silent]
                 if not candidates or (silent and not fails_over):
                     raise NoResponse
                 device = self._rng.choice(candidates)
-            fence = self._clock.fence(request, self._now())
+            fence = self._clock.fence(request, self._now(), was_late=was_late)
+            was_late = False
             if device == kept_by:
                 self._events["confirmed upload"] += 1
             elif upload_s:
                 await asyncio.sleep(upload_s)
                 if not self._fleet.cluster.is_running(device):
-                    self._clock.abandon(fence)
+                    self._clock.abandon(fence, self._now())
                     self.reset_at = self._now()
                     silent.add(device)
                     continue
             response = self._fleet.serve(device, attempt, device, fence)
             if not await self._wait_for(response, device):
                 self._events["abandoned attempt"] += 1
-                self._clock.abandon(fence)
+                self._clock.abandon(fence, self._now())
                 silent.add(device)
                 continue
             self._read_clock(device)
             if not isinstance(response.exception(), FenceExpired):
                 response.result()
                 return device
+            was_late = True
             kept_by = device if upload_s and self._rng.random() >= LOST_BODIES else None
         raise FenceExpired(f"a write was rejected {ATTEMPTS_MAX} times")
 
     async def abandon(self, attempt: Attempt, device: int) -> None:
         """Run `attempt` on `device` and give up on it, as after a response that says that it may still take effect."""
+        await self._wait_for_floor()
         fence = self._clock.fence(self._clock.new_request(), self._now())
         if device in self._fleet.responsive_devices():
             response = self._fleet.serve(device, attempt, device, fence)
             await asyncio.wait([response], timeout=SILENCE_S)
             self._read_clock(device)
-        self._clock.abandon(fence)
+        self._clock.abandon(fence, self._now())
         self._events["quickly abandoned attempt"] += 1
+
+    async def _wait_for_floor(self) -> None:
+        while wait_s := self._clock.wait_s(self._now()):  # noqa: ASYNC110
+            await asyncio.sleep(wait_s + 1 / STAMPS_PER_S)  # The timer may round down.
 
     async def _wait_for(self, response: asyncio.Task[None], device: int) -> bool:
         """Return whether `device` responds. If it is paused, the request stays in its socket buffer."""
@@ -111,4 +120,5 @@ class FailoverClient:
         return True
 
     def _read_clock(self, device: int) -> None:
-        self._clock.record_clock(self._fleet.cluster.nodes[device].writes.clock(), self._now())
+        writes = self._fleet.cluster.nodes[device].writes
+        self._clock.record_clock(writes.clock(), self._now(), writes.lead())

@@ -1,13 +1,16 @@
 """Fences and fills through real clients, on the socket and over HTTP."""
 
 import os
+import time
+from urllib.request import urlopen
 
 import edgecache
 import pytest
 from edgecache import SyncClient
 from edgecache.client import read_through
 from edgecache.client.transports import http
-from edgecache.protocol.fences import STAMPS_PER_S
+from edgecache.protocol.fences import STAMPS_PER_S, WINDOW_S
+from edgecache.protocol.http import CLOCK_HEADER, LEAD_HEADER
 from edgecache.protocol.keys import digest_of
 
 from tests.system.nodes import until
@@ -80,6 +83,16 @@ def test_expired_write_has_no_effect(cache, monkeypatch):
     with pytest.raises(edgecache.Refused, match="too long to arrive"):
         cache.forget(digest)
     assert cache.has(digest)
+
+
+def test_writes_that_fail_quickly_keep_the_nodes_clock_within_one_window(cache, url):
+    clock, digest = cache._runner.core.http.clock, os.urandom(32)
+    for _ in range(8):
+        clock.abandon(fence := clock.fence(1, time.monotonic()), time.monotonic())
+        assert cache.put(digest, VALUES)
+        with urlopen(f"{url}/v1/cluster") as response:
+            assert int(response.headers[CLOCK_HEADER]) > fence.ceiling
+            assert int(response.headers[LEAD_HEADER]) < (WINDOW_S + 0.1) * STAMPS_PER_S
 
 
 def test_fill_whose_miss_was_evicted_does_not_undo_a_delete(cache, user, monkeypatch):
