@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, cast
 from weakref import WeakSet
 
 import aiohttp
-from yarl import URL
 
 from ...common.discovery.interfaces import is_loopback
 from ...common.network import local, socket_owners
@@ -147,12 +146,6 @@ class NodeConnector(aiohttp.TCPConnector):
             )
         if neighbor and not self._has_chosen_node:
             raise UntrustedServer(_explain_avoidance(f"it belongs to user {neighbor}", address))
-
-
-def find_neighbor(url: str) -> str:
-    """Return the name of the other login user who listens at a loopback `url`, or an empty string."""
-    parsed = URL(url)
-    return name_neighbor(socket_owners.find_listener((parsed.host or "", parsed.port or 0)))
 
 
 def _explain_avoidance(reason: str, address: Address) -> str:

@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import aiohttp
 from yarl import URL
 
+from ...common.network import local
 from ...compat import aio
 from ...protocol.errors import CorruptPayload, EdgeCacheError
 from .connector import UntrustedServer
 
 if TYPE_CHECKING:
+    from ...common.network.base import Address
     from .http_sender import HttpResponse, HttpSender
     from .node_selector import NodeSelector
 
@@ -81,6 +83,21 @@ class NodeQueries:
             if response.status in (401, 403):
                 return response.to_error().detail
         return ""
+
+    async def is_admitted(self, address: Address, timeout_s: float) -> bool:
+        """Return whether the node at a loopback `address` admits this user by name or group.
+
+        Only such a node responds on its Unix socket. The request reveals nothing, so the node may be another user's.
+        """
+        connector = aiohttp.UnixConnector(local.http_socket_name(address))
+        timeout = aiohttp.ClientTimeout(total=timeout_s)
+        with suppress(*aio.TIMEOUT_ERRORS, aiohttp.ClientError, OSError):
+            async with (
+                aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
+                session.get("http://localhost/v1/cluster", allow_redirects=False) as response,
+            ):
+                return response.status == 200
+        return False
 
     async def get_from_each(
         self, urls: Collection[str], path: str, parse: Callable[[HttpResponse], _T]

@@ -76,3 +76,18 @@ def test_program_uses_a_neighbors_open_node_only_if_the_url_names_it(account):
         assert "my-model" in owner.run(CLIENT, "status")[0]
         owner.run(CACHED, EDGECACHE_URL=URL)
         assert "my-model" in neighbor.run(CLIENT, "status")[0]
+
+
+def test_private_node_does_not_stand_in_for_a_neighbors_node_that_admits_the_user(account):
+    owner, admitted, stranger = map(account, (OWNER, NEIGHBOR, NEIGHBOR + 1))
+    stats = "import edgecache; edgecache.SyncClient().stats()"
+    with owner.regular_node("--admit", str(NEIGHBOR)):
+        assert admitted.run(CACHED)[1].count(f"the node of user {OWNER} admits you") == 1
+        for program in (CLIENT, "ls"), (stats,):
+            errors = admitted.run(*program, succeeds=False)[1]
+            assert f"EDGECACHE_URL={URL}" in errors
+            assert "http://private.localhost" in errors
+
+        assert "admits you" not in stranger.run(CACHED + "embed.cache_clear()")[1]
+        assert "private" not in stranger.run(CLIENT, "ls")[1]
+        stranger.run(stats)
