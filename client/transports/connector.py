@@ -12,6 +12,7 @@ import aiohttp
 from ...common.discovery.interfaces import is_loopback
 from ...common.network import local, socket_owners
 from ...common.network.base import format_address
+from ...common.user_namespaces import USERS
 from ...common.users import name_neighbor
 from .. import environment
 from .http_resolver import HttpResolver
@@ -113,7 +114,7 @@ class NodeConnector(aiohttp.TCPConnector):
         self._check_user(server, address)
         unix = await self._connect_unix(address, server)
         # A node without that socket serves everyone, so it would also accept a request that a sandbox sends by mistake.
-        if unix is None and not self._has_chosen_node and (server is None or local.is_overflow_user(server)):
+        if unix is None and not self._has_chosen_node and (server is None or USERS.is_anonymous(server)):
             raise UntrustedServer(_explain_avoidance("this program cannot tell whose it is", address))
         if unix is not None and self._has_credentials:
             unix.close()

@@ -11,6 +11,7 @@ from edgecache.client.client import get_core
 from edgecache.client.defaults import DefaultUrl
 from edgecache.client.transports import http
 from edgecache.common.network import local, socket_owners
+from edgecache.common.user_namespaces import USERS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux identifies users")
 
@@ -79,7 +80,8 @@ async def test_neighbor_gets_requests_only_if_the_url_was_chosen(server, has_net
 
 
 @pytest.mark.parametrize("user", [None, 65534], ids=["no netlink", "user namespace"])
-async def test_sandbox_avoids_an_unidentified_node_that_serves_everyone(server, user):
+async def test_sandbox_avoids_an_unidentified_node_that_serves_everyone(server, user, monkeypatch):
+    monkeypatch.setattr(USERS, "is_partial", lambda: True)
     server.tcp_user, server.unix_user = user, user or OWN
     async with Client() as cache:
         await ask(cache)

@@ -3,17 +3,20 @@
 import asyncio
 import os
 import socket
+import struct
 import sys
 from unittest.mock import Mock
 
 import pytest
-from edgecache.common.network import admission, socket_owners
+from edgecache.common.network import admission, local, socket_owners
 from edgecache.common.network.admission import AdmittedUsers, LoopbackNetwork
+from edgecache.common.user_namespaces import GROUPS, USERS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux identifies users")
 
 OTHER = 41501
 CONTAINER = 231072
+NOBODY = 65534
 
 
 def test_only_the_own_user_root_and_the_named_ones_are_admitted(monkeypatch):
@@ -29,6 +32,22 @@ def test_only_the_own_user_root_and_the_named_ones_are_admitted(monkeypatch):
     assert admitted(AdmittedUsers((str(CONTAINER),))) == [True, True, False, True, False]
     assert admitted(AdmittedUsers(group=77)) == [True, True, True, True, False]
     assert AdmittedUsers(group=77).includes(OTHER + 1, process_groups={77})
+
+
+@pytest.mark.parametrize("is_in_namespace", [False, True])
+async def test_id_of_all_outsiders_is_neither_admitted_nor_recommended(monkeypatch, is_in_namespace):
+    for id_map in USERS, GROUPS:
+        monkeypatch.setattr(id_map, "is_partial", lambda: is_in_namespace)
+    monkeypatch.setattr(socket_owners, "find_listener", lambda _: NOBODY)
+    outsider = Mock(family=socket.AF_UNIX)
+    outsider.getsockopt.side_effect = lambda _, option, size: struct.pack("III", NOBODY, NOBODY, NOBODY)
+    assert local.peer_credentials(outsider)[1] == (set() if is_in_namespace else {NOBODY})
+    for users in AdmittedUsers((str(NOBODY),)), AdmittedUsers(group=NOBODY):
+        assert users.admits(outsider) != is_in_namespace
+        assert bool(users.list_unseen()) == is_in_namespace
+    assert ("--admit" in AdmittedUsers().explain_refusal(outsider)) != is_in_namespace
+    with pytest.raises(ConnectionRefusedError, match="--cluster-key" if is_in_namespace else "--admit"):
+        await LoopbackNetwork(AdmittedUsers()).connect(asyncio.Protocol, ("127.0.0.1", 1))
 
 
 def test_user_that_cannot_be_identified_is_refused():

@@ -128,10 +128,9 @@ def test_client_cannot_truncate_its_access_page() -> None:
     ],
 )
 async def test_only_the_nodes_user_and_configured_group_can_read(
-    sharing: Shares, monkeypatch: pytest.MonkeyPatch, tmp_path, user: int, groups: set[int], unknown: int, may: bool
+    sharing: Shares, monkeypatch: pytest.MonkeyPatch, user: int, groups: set[int], unknown: int, may: bool
 ) -> None:
-    (tmp_path / "overflowuid").write_text(f"{unknown}\n")
-    monkeypatch.setattr("edgecache.common.network.local._OVERFLOW_USER", tmp_path / "overflowuid")
+    monkeypatch.setattr("edgecache.common.user_namespaces.USERS.is_anonymous", lambda uid: uid == unknown)
     monkeypatch.setattr(module, "peer_credentials", lambda _: (user, groups))
     found = await attach_memory(ADDRESS, "n1")
     assert (found is not None) == may
