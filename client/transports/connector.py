@@ -127,14 +127,15 @@ class NodeConnector(aiohttp.TCPConnector):
         Returns None if there is none, as for a proxy. Anyone can bind its name, so it must belong to the same user as
         the port. That user is `server`, unless the system cannot tell.
         """
-        with suppress(OSError), ExitStack() as unused:
-            unix = await local.connect_unix(self._factory, local.http_socket_name(address))
-            unused.callback(unix.close)
-            listener, _ = local.peer_credentials(_get_socket(unix))
-            if server in (None, listener):
-                self._check_user(listener, address)
-                unused.pop_all()
-                return unix
+        for name in local.list_http_socket_names(address):
+            with suppress(OSError), ExitStack() as unused:
+                unix = await local.connect_unix(self._factory, name)
+                unused.callback(unix.close)
+                listener, _ = local.peer_credentials(_get_socket(unix))
+                if server in (None, listener):
+                    self._check_user(listener, address)
+                    unused.pop_all()
+                    return unix
         return None
 
     def _check_user(self, server: int | None, address: Address) -> None:

@@ -6,7 +6,7 @@ import pytest
 from edgecache.common.network.cluster_key import create_key_file
 
 from tests.system.accounts import open_accounts
-from tests.system.nodes import CLIENT
+from tests.system.nodes import CLIENT, NODE
 
 SERVICE, OWNER, NEIGHBOR = 901, 41501, 41502
 URL = "http://127.0.0.1:7440"
@@ -50,6 +50,19 @@ def test_keyed_service_serves_admitted_users_and_tokens_but_never_plain_tcp(acco
         assert (output, errors.count(f"--admit {NEIGHBOR}")) == ("computed\n" * 2, 1)
         assert neighbor.run(CACHED)[0] == ""
         assert "my-model" not in owner.run(CLIENT, "status")[0]
+
+
+def test_owner_needs_no_token_at_debians_address_for_the_host_name(account):
+    owner = account(OWNER)
+    with owner.regular_node("--cluster-key", create_key(owner, OWNER), "--listen", "0.0.0.0:7440"):
+        owner.run(PUT, EDGECACHE_URL="http://127.0.1.1:7440")
+
+
+def test_node_without_netlink_names_the_cause(account):
+    deny = "import ifaddr, os\ndef deny(): raise OSError(97, os.strerror(97))\nifaddr.get_adapters = deny\n"
+    errors = account(OWNER).run(deny + NODE, "--no-encoder", "--no-mdns", succeeds=False)[1]
+    assert "allow AF_NETLINK" in errors
+    assert "port" not in errors.replace("supported", "")
 
 
 def test_keyless_node_serves_only_its_user(account):

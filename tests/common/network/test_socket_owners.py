@@ -44,6 +44,14 @@ def test_each_end_finds_the_other(ends):
         assert socket_owners.find_server(client) == SERVER
 
 
+def test_client_that_is_bound_to_the_loopback_interface_is_found():
+    with socket.create_server(("127.0.0.1", 0)) as listener, owned_by(CLIENT, socket.socket()) as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+        client.connect(listener.getsockname())
+        with listener.accept()[0] as accepted:
+            assert socket_owners.find_peer(accepted) == CLIENT
+
+
 def test_client_that_has_closed_its_socket_is_not_taken_for_root(ends):
     listener, client = ends
     client.sendall(b"a request")
