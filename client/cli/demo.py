@@ -32,7 +32,7 @@ from ...protocol.errors import EdgeCacheError
 from ...protocol.features import Features
 from ...protocol.keys import digest_of
 from ...protocol.pooling import DINOV2_SMALL
-from ..client import Client
+from ..client import Client, get_core
 
 NAMES = ("demo-1", "demo-2", "demo-3")
 PHOTOS = Path(__file__).parents[2] / "docs" / "photos"
@@ -104,7 +104,12 @@ async def _run_demo(images: Mapping[str, bytes], encoder: str, *, keep_serving: 
         rows = [row for name, image in images.items() for row in await _query_nodes(clients, name, image)]
         _print_table(rows)
         found = _print_summary(rows)
-        echo(f"\nDashboard: {urls[0]}/", flush=True)
+        dashboard = f"{urls[0]}/"
+        if (await clients[0].cluster())["node"]["has_user_key"]:  # The node would ask a browser for a token.
+            from .search.browse_proxy import serve_page
+
+            dashboard = str(await stack.enter_async_context(serve_page(get_core(clients[0]).http)))
+        echo(f"\nDashboard: {dashboard}", flush=True)
         if keep_serving:
             echo("Still serving. Press Ctrl-C to stop.", flush=True)
             await asyncio.Event().wait()

@@ -38,8 +38,9 @@ class Account:
         return output, errors
 
     @contextmanager
-    def regular_node(self, *flags):
-        with self.start(NODE, "--no-encoder", "--no-mdns", *flags) as node:
+    def regular_node(self, *flags, prelude=""):
+        """Run a node, whose process first executes the code in `prelude`."""
+        with self.start(prelude + NODE, "--no-encoder", "--no-mdns", *flags) as node:
             try:
                 assert " ready at " in node.stdout.readline(), node.stderr.read()
                 yield

@@ -1,12 +1,15 @@
 """Real nodes and programs under several accounts of one device, as the kernel identifies them."""
 
 import os
+import subprocess
+from functools import partial
 
 import pytest
 from edgecache.common.network.cluster_key import create_key_file
 
 from tests.system.accounts import open_accounts
 from tests.system.nodes import CLIENT, NODE
+from tests.system.platforms import imitate
 
 SERVICE, OWNER, NEIGHBOR = 901, 41501, 41502
 URL = "http://127.0.0.1:7440"
@@ -22,6 +25,21 @@ connection.request("GET", "/v1/entries")
 print(connection.getresponse().status, end="")
 """
 PUT = "import edgecache, numpy; edgecache.SyncClient().put('ab' * 32, numpy.ones(4, 'f4'), encoder='mine@1')"
+
+TRANSPORT = """
+import edgecache, time
+from edgecache.client.sync import get_runner
+cache = edgecache.SyncClient()
+while len(cache.cluster()["members"]) < 2 or get_runner(cache).core.http.current_node.socket is None:
+    assert cache.get("ab" * 32, encoder="mine@1") is not None
+    time.sleep(0.1)
+"""
+# Code that takes a node's means to identify its callers.
+SANDBOXES = {
+    "macos": "",
+    "no sock_diag": "from edgecache.common.network import socket_owners; socket_owners._NETLINK_SOCK_DIAG = 31\n",
+    "no mapped user": "import ctypes; assert ctypes.CDLL(None).unshare(0x10000000) == 0\n",  # CLONE_NEWUSER
+}
 
 
 @pytest.fixture
@@ -104,3 +122,31 @@ def test_private_node_does_not_stand_in_for_a_neighbors_node_that_admits_the_use
         assert "admits you" not in stranger.run(CACHED + "embed.cache_clear()")[1]
         assert "private" not in stranger.run(CLIENT, "ls")[1]
         stranger.run(stats)
+
+
+@pytest.mark.parametrize("sandbox", SANDBOXES)
+def test_node_that_cannot_identify_callers_serves_only_those_with_its_users_key(account, sandbox):
+    owner, neighbor = account(OWNER), account(NEIGHBOR)
+    if sandbox == "macos":
+        owner.environment |= imitate("macos", owner.home.parent)
+        neighbor.environment["PYTHONPATH"] = owner.environment["PYTHONPATH"]
+    start = partial(owner.regular_node, prelude=SANDBOXES[sandbox])
+    seed = "--seed", "127.0.0.1:7441"
+    with (
+        start("--listen", "0.0.0.0:7440"),
+        neighbor.regular_node("--listen", "127.0.0.1:7450", "--admit", str(OWNER), *seed),
+        start("--listen", "127.0.0.1:7460", *seed),
+    ):
+        assert b"0.0.0.0:74" not in subprocess.check_output([*owner.inside, "ss", "-Hltun"])
+        owner.run(PUT)
+        owner.run(TRANSPORT)
+        assert ":7450" not in owner.run(CLIENT, "peers", "--json")[0]
+
+        assert neighbor.run(PLAIN_HTTP, "127.0.0.1")[0] == "401"
+        neighbor.run(CLIENT, "ls", "--url", URL, succeeds=False)
+        token = owner.run(CLIENT, "key", "token", str(owner.root / "user.key"))[0]
+        assert "ab" * 6 in neighbor.run(CLIENT, "ls", EDGECACHE_TOKEN=token)[0]
+
+        assert "Started a private" in neighbor.run(CACHED)[1]
+        assert "my-model" in neighbor.run(CLIENT, "status")[0]
+    assert "Started a private" in owner.run(CACHED)[1]

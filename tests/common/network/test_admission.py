@@ -79,7 +79,6 @@ async def test_peers_are_checked_in_both_directions(monkeypatch, is_admitted):
 
 
 async def test_datagrams_of_other_users_are_dropped(monkeypatch):
-    monkeypatch.setattr(socket_owners, "can_find_owners", lambda kind: True)
     monkeypatch.setattr(socket_owners, "find_sender", Mock(side_effect=[OTHER, None, os.geteuid()]))
     received = asyncio.Queue()
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
