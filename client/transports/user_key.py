@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import aiohttp
 from yarl import URL
@@ -20,11 +20,17 @@ from .urls import is_own_url
 
 if TYPE_CHECKING:
     from ...common.network.cluster_key import ClusterKey
-    from .http_sender import HttpResponse
-
-    Send = Callable[[Mapping[str, str], Channel], Awaitable[HttpResponse]]
 
 NODES_MAX: Final = 64
+
+
+class _Response(Protocol):
+    @property
+    def status(self) -> int: ...
+
+
+_R = TypeVar("_R", bound=_Response)
+_Send = Callable[[Mapping[str, str], Channel], Awaitable[_R]]
 
 
 class UserKeySender:
@@ -38,7 +44,7 @@ class UserKeySender:
         known = self._nodes.get(URL(url).origin())
         return () if known is None else (known[0],)
 
-    async def send(self, url: URL, headers: Mapping[str, str], send_over: Send) -> HttpResponse:
+    async def send(self, url: URL, headers: Mapping[str, str], send_over: _Send[_R]) -> _R:
         if self._nodes and (response := await self._send_with_key(url, headers, send_over)) is not None:
             return response
         response = await send_over(headers, Channel(url.scheme))
@@ -50,7 +56,7 @@ class UserKeySender:
         self._nodes[url.origin()] = key, create_key_channel(key)
         return await self._send_with_key(url, headers, send_over) or response
 
-    async def _send_with_key(self, url: URL, headers: Mapping[str, str], send_over: Send) -> HttpResponse | None:
+    async def _send_with_key(self, url: URL, headers: Mapping[str, str], send_over: _Send[_R]) -> _R | None:
         """Return None, without having sent anything, unless the node at `url` has asked for the key and has it."""
         known = self._nodes.get(url.origin())
         if known is None:
