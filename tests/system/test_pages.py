@@ -1,8 +1,9 @@
 """Every command and code block in README.md and docs/ runs and prints the output shown below it.
 
 A page's commands run in one shell and its Python in one process, both in a folder with the images that they name. Two
-nodes run: `kiosk-1`, which runs `dinov2-small` and replaces 127.0.0.1:7440 in the pages, and its peer `kiosk-2`. The
-example of the private node also runs with neither a node nor any predefined names.
+nodes run: `kiosk-1`, which runs `dinov2-small` and replaces 127.0.0.1:7440 in the pages, and its peer `kiosk-2`. A
+third, with a cluster key, serves the examples with HTTPS. The example of the private node also runs with neither a node
+nor any predefined names.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from edgecache import SyncClient
+from edgecache.common.network.cluster_key import create_key_file
 from safetensors.numpy import save_file
 
 from tests import forks
@@ -33,6 +35,7 @@ from tests.system.nodes import CLIENT, Nodes
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 URL = "http://127.0.0.1:7440"
+HTTPS_URL = "https://127.0.0.1:7440"
 PRESET = "dinov2-small"
 VIDEO = ROOT / "docs/corridor.mp4"
 VIDEO_FRAMES = 16  # This is 1.6 s, so a page that samples one frame per second still gets two.
@@ -153,6 +156,17 @@ def folder(page: Path, tmp_path: Path, running: Running) -> Path:
     return tmp_path
 
 
+def _add_keyed_node(script: str, running: Running, folder: Path) -> str:
+    """Start a node that has the features of coffee.jpg, and return `script` with its key and its HTTPS URL."""
+    create_key_file(key := folder / "node.key")
+    node = running.nodes.start("--no-mdns", "--no-encoder", "--cluster-key", str(key))
+    digest = sha256((folder / "photo.jpg").read_bytes()).digest()
+    with SyncClient(node.url) as cache:
+        cache.put(digest, np.ones((257, 384), np.float32), encoder=f"{PRESET}@1")
+    script = re.sub(r"^edgecache key new cluster\.key", r"\g<0> && cp node.key cluster.key", script, flags=re.M)
+    return script.replace(HTTPS_URL, node.url.replace("http:", "https:"))
+
+
 def _blocks(page: Path) -> list[Block]:
     text, found, end = page.read_text(), [], -9
     for match in _BLOCK.finditer(text):
@@ -179,6 +193,8 @@ COMMANDS = {page: [block for block in _blocks(page) if not block.language] for p
 def test_documented_commands_run(page: Path, running: Running, folder: Path) -> None:
     steps = [step for block in COMMANDS[page] for step in _steps(block)]
     script = "".join(f"{'' if step.prints else 'failed='}\n{step.commands}\nended\n" for step in steps)
+    if HTTPS_URL in script:
+        script = _add_keyed_node(script, running, folder)
     outputs = _run(["bash", "-c", _SHELL + script], running, folder).split("\036")
     assert len(outputs) == 2 * len(steps) + 1, outputs[-1]
     failures = [
