@@ -176,6 +176,16 @@ def test_decompression_bomb_is_rejected_from_header(width: int, height: int) -> 
         decode_image(png_with_declared_size(width, height))
 
 
+@pytest.mark.parametrize("size", [(1_000_001, 1), (2, 32_000_000)])
+def test_long_strip_is_rejected_from_header(size: tuple[int, int]) -> None:
+    with pytest.raises(ImageTooLarge, match="at most 1000000 allowed on a side"):
+        decode_image(png_with_declared_size(*size))
+
+
+def test_strip_of_the_longest_side_is_decoded() -> None:
+    assert decode_image(saved(Image.new("1", (1_000_000, 1)))).size == (1_000_000, 1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("chunks", [1, 80])
 def test_text_chunk_bomb_is_rejected(chunks: int) -> None:
