@@ -45,7 +45,7 @@ def read_secret(file: str) -> str:
 
     Raises `OSError` if the file cannot be read, and `InvalidValue` unless it holds exactly one word besides comments.
     """
-    text = decode_text(Path(file).read_bytes())
+    text = decode_text(Path(file).read_bytes(), f"namespace {os.fspath(file)!a}")
     words = text.split()
     if len(words) != 1:
         words = split_words(text)

@@ -68,7 +68,7 @@ def _read_list(path: Path) -> NDArray[np.int64]:
     if len(data) > LIST_BYTES_MAX:
         raise InvalidValue(f"library {path}: the file has more than {LIST_BYTES_MAX:,} bytes, the limit for a list")
     ids = set()
-    for number, line in enumerate(decode_text(data).splitlines(), 1):
+    for number, line in enumerate(decode_text(data, f"library {path}").splitlines(), 1):
         if not line.strip():
             continue
         checksum = _CHECKSUM_LINE.fullmatch(line)

@@ -109,7 +109,7 @@ async def read_standard_input() -> str:
     data = await _run_in_daemon_thread(read)
     if len(data) > LIST_BYTES_MAX:
         raise InvalidValue(f"standard input exceeds the limit of {LIST_BYTES_MAX} bytes; split the list")
-    return decode_text(data)
+    return decode_text(data, "standard input")
 
 
 def _await_writer(path: str, descriptor: int) -> None:
