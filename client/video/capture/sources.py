@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from urllib.parse import quote, urlsplit
 
+from ....common.text_files import name_invisible_character
 from ....protocol.errors import InvalidValue
 from ...errors import Unreadable
 
@@ -64,12 +65,17 @@ def parse_source(text: str | os.PathLike[str]) -> VideoSource:
     """Parse a URL or path as a video source.
 
     Raises:
-        InvalidValue: If the URL is unsupported or the path is malformed.
+        InvalidValue: If the URL is unsupported or has an invisible character, or the path is malformed.
         Unreadable: If the path does not exist or is inaccessible.
     """
     text = os.fspath(text)
     scheme, separator, rest = text.partition("://")
     if separator:
+        if invisible := name_invisible_character(text):
+            raise InvalidValue(
+                f"the source's URL or password contains the invisible character {invisible}. "
+                "Type it again, or percent-encode the character if it belongs there."
+            )
         return _parse_url(scheme.lower(), rest)
     try:
         mode = os.stat(text).st_mode

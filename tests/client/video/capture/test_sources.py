@@ -75,3 +75,12 @@ def test_invalid_source_is_rejected() -> None:
         with pytest.raises(InvalidValue, match="expected a video file") as refusal:
             parse_source(address)
         assert "hunter2" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("address", ["{}rtsp://camera", "rtsp://admin:hunter2{}@camera", "http://camera/live{}"])
+@pytest.mark.parametrize(("character", "name"), [("\u200b", "zero width space"), ("\xad", "soft hyphen")])
+def test_invisible_character_in_a_url_is_rejected_by_name(address: str, character: str, name: str) -> None:
+    with pytest.raises(InvalidValue, match=name) as refusal:
+        parse_source(address.format(character))
+    assert "hunter2" not in str(refusal.value)
+    assert parse_source("rtsp://admin:é%E2%80%8B@camera").address == "rtsp://admin:é%E2%80%8B@camera"
