@@ -33,6 +33,8 @@ class OtherModels:
 
     def __init__(self, cache: Client) -> None:
         self._cache = cache
+        self.away = ""
+        """After a miss, the warning about the members that cannot be reached, if there are any."""
         self._models: list[EncoderName] | None = None
         self._remaining_s = BUDGET_S
         self._prefetched: dict[EncoderName, dict[bytes, FeatureLocation | None]] = {}
@@ -83,7 +85,9 @@ class OtherModels:
         if self._models is None:
             self._models = []
             with suppress(EdgeCacheError):
-                known = map(EncoderName.parse, (await self._cache.cluster()).get("encoders", ()))
+                cluster = await self._cache.cluster()
+                self.away = cluster.get("away", "")
+                known = map(EncoderName.parse, cluster.get("encoders", ()))
                 self._models = [
                     model
                     for model in known

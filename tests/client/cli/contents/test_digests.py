@@ -159,3 +159,12 @@ async def test_piped_paths_are_told_what_a_list_holds(run: Run, monkeypatch: pyt
     monkeypatch.setattr(client_digests, "read_standard_input", AsyncMock(return_value="./1.jpg\n./2.jpg\n"))
     status, output, errors = await run("has", "-")
     assert (status, output, errors.count("a list holds digests, not paths"), "xargs" in errors) == (2, "", 2, True)
+
+
+@pytest.mark.parametrize("command", ["get", "has", "similar"])
+async def test_miss_names_the_member_that_is_away(run: Run, cluster, node: LocalNode, command: str) -> None:
+    assert "kitchen" not in (await run(command, MISSING))[2]
+    await cluster.add_dead_peer(node, "kitchen")
+    status, _, errors = await run(command, MISSING)
+    assert (status, errors.count("cannot be reached: kitchen. Start kitchen."), "not found" in errors) == (1, 1, False)
+    assert (await run("get", STORED[0]))[::2] == (0, "")
