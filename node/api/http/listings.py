@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import secrets
+import time
 from typing import TYPE_CHECKING
 
 from ....protocol.coverage import describe_opening, describe_unanswered
@@ -43,20 +44,28 @@ def find_unanswered(node: Backend, page: Page) -> tuple[list[str], str]:
     return unanswered, remedy
 
 
-async def resolve_path_digest(node: Backend, request: web.Request, query: FeatureQuery) -> bytes:
-    """Return the digest in the request path, expanding it if it is short."""
+async def resolve_path_digest(
+    node: Backend, request: web.Request, query: FeatureQuery, *, counts_miss: bool = False
+) -> bytes:
+    """Return the digest in the request path, expanding it if it is short. See `expand_short_digest`."""
     text = request.match_info["digest"]
     if is_short_digest(text):
-        return await expand_short_digest(node, text, query)
+        return await expand_short_digest(node, text, query, counts_miss=counts_miss)
     return parse_path_digest(request)
 
 
-async def expand_short_digest(node: Backend, short: str, query: FeatureQuery) -> bytes:
-    """Return the only digest that starts with `short`. Raises `Problem` (400, 404 or 504) otherwise."""
+async def expand_short_digest(node: Backend, short: str, query: FeatureQuery, *, counts_miss: bool) -> bytes:
+    """Return the only digest that starts with `short`. Raises `Problem` (400, 404 or 504) otherwise.
+
+    `counts_miss` is for the routes whose lookup by a whole digest would have been counted.
+    """
+    started = time.perf_counter()
     async with deadline(query):
         expansion = await _search_listing(node, short) if query.namespace is None else IN_NAMESPACE
     if expansion.digest is not None:
         return bytes.fromhex(expansion.digest)
+    if counts_miss and expansion.outcome is not Outcome.REFUSED:
+        node.lookup.counter.record_keyless_miss(time.perf_counter() - started)
     detail = f"{short}: {expansion.problem}"
     if expansion.outcome is Outcome.INCONCLUSIVE:
         raise Problem(504, detail, code=ProblemCode.INCONCLUSIVE_MISS, headers={"Retry-After": str(math.ceil(RETRY_S))})

@@ -14,6 +14,7 @@ import pytest
 from edgecache.node.lookup.access_log import AccessLog
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.conversion import Conversion
+from edgecache.protocol.errors import ImageTooLarge, UndecodableImage, UnsupportedImage
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of, format_digest
 from numpy.typing import NDArray
 
@@ -401,3 +402,15 @@ async def test_access_log_records_each_access_once(cluster, serve: Serve, tmp_pa
     log.write()
     requested = [line.split(",")[2] for line in path.read_text().splitlines()[1:]]
     assert requested == [digest_of(b"image").hex()] * 2 + [other]
+
+
+async def test_refused_input_is_not_counted_and_an_unknown_short_digest_is_one_miss(client, node) -> None:
+    for error in (UnsupportedImage, UndecodableImage, ImageTooLarge):
+        node.encoder.error = error("refused")
+        assert (await client.post("/v1/features", data=b"1")).status in (413, 415, 422)
+    assert (await client.head("/v1/features/deadbeef")).status == 404
+    assert (await client.get("/v1/features/deadbeef/similar")).status == 404
+    assert (node.stats.requests, node.stats.misses) == (0, 0)
+    assert (await client.get("/v1/features/deadbeef")).status == 404
+    assert (await client.post("/v1/embeddings", json={"input": "sha256:deadbeef"})).status == 404
+    assert (node.stats.requests, node.stats.misses) == (2, 2)
