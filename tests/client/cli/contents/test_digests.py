@@ -165,6 +165,7 @@ async def test_piped_paths_are_told_what_a_list_holds(run: Run, monkeypatch: pyt
 async def test_miss_names_the_member_that_is_away(run: Run, cluster, node: LocalNode, command: str) -> None:
     assert "kitchen" not in (await run(command, MISSING))[2]
     await cluster.add_dead_peer(node, "kitchen")
+    node.reachability.miss_error = lambda: None  # A node that has just started never reports a miss.
     status, _, errors = await run(command, MISSING)
     assert (status, errors.count("cannot be reached: kitchen. Start kitchen."), "not found" in errors) == (1, 1, False)
     assert (await run("get", STORED[0]))[::2] == (0, "")
