@@ -55,6 +55,7 @@ async def open_page(browser: str, url: object, width: int = DESKTOP) -> AsyncIte
             await page.call("Runtime.enable")
             await page.call("Emulation.setFocusEmulationEnabled", enabled=True)
             await page.call("Security.setIgnoreCertificateErrors", ignore=True)  # Tests sign their own certificates.
+            await page.call("Page.resetNavigationHistory")  # A full history drops entries that Back should reach.
             await page.resize(width)
             await page.call("Page.navigate", url=str(url))
             try:
@@ -104,6 +105,24 @@ class Page:
         while not await self.evaluate(f"Boolean({condition})"):
             assert now() < deadline, condition
             await asyncio.sleep(0.02)
+
+    async def reload(self, text: str) -> str:
+        """Reload the page, and wait until the new one shows `text`."""
+        await self.evaluate("window.isOld = true")
+        await self.call("Page.reload")
+        await self.wait_until("!window.isOld")
+        return await self.wait_for(text)
+
+    async def go_back(self, text: str) -> str:
+        await self.evaluate("new Promise(done => { onpopstate = () => done(); history.back(); })")
+        return await self.wait_for(text)
+
+    async def is_on_screen(self, selector: str) -> bool:
+        """Return whether the center of an element is in the viewport and not covered."""
+        return await self.evaluate(f"""{{
+            const target = document.querySelector({json.dumps(selector)}), box = target.getBoundingClientRect();
+            target.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2));
+        }}""")
 
     async def click(self, selector: str) -> None:
         """Scroll to an element and click its center with the mouse."""

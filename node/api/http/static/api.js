@@ -7,14 +7,29 @@ const TOKEN_KEY = `token ${NODE_URL}`;
 const NOT_RESPONDING = "The node is not responding";
 const BROWSE_IS_OLDER = "edgecache browse is older than this node. Upgrade edgecache on the device that runs it.";
 const GATEWAY_STATUSES = [502, 503, 504];
+const NPY_HEADER_BYTES = 256;
 
 // The node's own explanations of these problems are for programmers, and name HTTP parameters or curl commands.
 const MESSAGES = {
   ambiguous_encoder: "Several encoders could serve this search. Choose one from the list.",
   unknown_encoder: "No device runs this encoder. Choose another, or start a node with --encoder.",
-  not_an_image: "This file is not an image. Choose a JPEG, PNG or WebP file.",
   insufficient_scope: "Not cached. This token is read-only, so it cannot encode. Use one from: edgecache key token --search FILE",
 };
+// A node treats a description as a kind of image, so the same code means something else for each.
+const FILE_MESSAGES = {
+  not_an_image: "This file is not an image. Choose a JPEG, PNG or WebP file.",
+  unsupported_format: "The node cannot read this format. Save the picture as JPEG, PNG or WebP.",
+  corrupt_data: "The node finds no readable image in this file. Choose a complete JPEG, PNG or WebP file.",
+};
+const NO_TEXT_SEARCH = "This encoder cannot search by description. Drop an image or paste a hash instead. "
+  + "Descriptions need a node with --encoder siglip2-base and the text extra.";
+const TEXT_MESSAGES = {
+  too_large: "This description is too long. Shorten it to a sentence or two.",
+  unsupported_format: NO_TEXT_SEARCH,
+  corrupt_data: NO_TEXT_SEARCH,
+};
+
+const hasToken = () => Boolean(sessionStorage.getItem(TOKEN_KEY));
 
 /** A failed request. `status` is 0 without a response, and `code` is empty unless the node itself has refused it. */
 class ApiError extends Error {
@@ -22,10 +37,12 @@ class ApiError extends Error {
     super(message);
     this.status = status;
     this.code = code;
+    this.isOutage = !code && [0, ...GATEWAY_STATUSES].includes(status);
   }
 }
 
 function describeProblem(status, {code, detail}) {
+  if (status === 401) return "The node requires a token. Sign in again.";
   if (code) return MESSAGES[code] ?? detail;
   if (GATEWAY_STATUSES.includes(status)) return NOT_RESPONDING;
   if (detail) return detail;
@@ -57,14 +74,16 @@ function parseEncoder(choice) {
   return {encoder, version: version.join("@")};
 }
 
-/** Sends a request for features, and returns them as an .npy file with their origin. */
+/** Sends a request for features, and returns them as an .npy file with their shape and origin. */
 async function requestFeatures(path, choice, options) {
   const started = performance.now();
   const response = await request(path, parseEncoder(choice), options);
   const npy = await response.blob();
   const header = name => response.headers.get(`EdgeCache-${name}`);
+  const [, tokens, dim] = /'shape': \((\d+), ?(\d+)\)/.exec(await npy.slice(0, NPY_HEADER_BYTES).text()) ?? [];
   return {
-    npy,
+    npy: npy.size ? npy : null,  // The `edgecache browse` of 0.12.0 forwards only the headers of an upload's response.
+    shape: tokens && `${tokens} × ${dim}`,
     digest: header("Digest"),
     encoder: header("Encoder"),
     source: header("Source"),
@@ -72,6 +91,17 @@ async function requestFeatures(path, choice, options) {
     lookupMs: Number(/dur=([\d.]+)/.exec(response.headers.get("Server-Timing"))?.[1]),
     totalMs: performance.now() - started,
   };
+}
+
+/** Returns whether an encoder is known to have an image's features. The node does not count this as a request. */
+function isCached(digest, choice) {
+  return request(`v1/features/${digest}`, parseEncoder(choice), {method: "HEAD"}).then(() => true, () => false);
+}
+
+/** Looks up features without letting the node count a miss. A search explains one just as well, and is not counted. */
+async function requestIfCached(digest, choice) {
+  if (!await isCached(digest, choice)) await request(`v1/features/${digest}/similar`, {...parseEncoder(choice), k: 1});
+  return requestFeatures(`v1/features/${digest}`, choice);
 }
 
 /** Gets or computes the features of a Blob. A read-only token can only look them up. */
@@ -82,6 +112,6 @@ async function fetchFeatures(blob, choice) {
   } catch (error) {
     if (error.code !== "insufficient_scope") throw error;
     const digest = sha256(new Uint8Array(await blob.arrayBuffer()));
-    return requestFeatures(`v1/features/${digest}`, choice).catch(miss => { throw miss.status === 404 ? error : miss; });
+    return requestIfCached(digest, choice).catch(miss => { throw miss.status === 404 ? error : miss; });
   }
 }

@@ -1,54 +1,64 @@
 // Looks up an image by its hash, and shows what the cluster holds of it.
 
 const PREFIX_DIGITS = 8, SHORT_DIGITS_MAX = 32, WHOLE_DIGITS = 64;  // See protocol/short_digests.py.
-const NPY_HEADER_BYTES = 256;
+const DOWNLOAD_START_MS_MAX = 60000;
+// A whole hash is not part of a file name, and BSD tools print it last. See client/cli/contents/digests.py.
+const BSD_CHECKSUM = /^sha(?:2-)?256 ?\(.*\) ?= ?([\da-f]{64})$/;
+const WHOLE_HASH = /(?:^\\?|[^\w./\\-])([\da-f]{64})(?!\.?[\w/\\-])/;
+const QUOTED_HASH = /^["'`“”‘’„«<([\s]*(sha256:)?\s*(.*?)["'`“”‘’»>)\]\s,;.…]*$/;
 
-/** Returns the lowercase digits of a text that is meant as a hash, or null for a description. A line of sha256sum counts. */
+/**
+ * Returns the lowercase `digits` of the hash in a text, or null for a description. A few digits `mayBeWords`, such as
+ * a date. Throws if the text is meant as a hash but is not one.
+ */
 function parseHash(text) {
-  const [, prefix, digits] = text.toLowerCase().replace(/^\\?([\da-f]{64})\s.*/, "$1").match(/^(sha256:)?\s*([\da-f]+)(?:…|\.\.\.)?$/) ?? [];
-  return digits && (prefix || digits.length >= PRINTED_DIGITS) ? digits : null;
+  const line = text.toLowerCase().replace(/\p{Cf}/gu, "").trim();
+  const whole = BSD_CHECKSUM.exec(line) ?? WHOLE_HASH.exec(line);
+  if (whole) return {digits: whole[1]};
+  // On a terminal, commands print a short hash in a column after the file's name.
+  const column = line.split(/\s\s+|\t/).findLast(cell => cell.length >= PRINTED_DIGITS && /^[\da-f]+$/.test(cell));
+  const [, prefix, digits] = QUOTED_HASH.exec(column ?? line) ?? [null, "", line];
+  const typos = digits.match(/[^\da-f]/gu) ?? [];
+  if (!prefix && (digits.length < PREFIX_DIGITS || typos.length > digits.length / PRINTED_DIGITS)) return null;
+  if (typos.length) throw new Error(`This is not a valid hash, because “${typos[0]}” is not a hexadecimal digit.`);
+  if (digits.length !== WHOLE_DIGITS && (digits.length < PREFIX_DIGITS || digits.length > SHORT_DIGITS_MAX)) {
+    throw new Error(`This is not a valid hash. A SHA-256 hash has ${WHOLE_DIGITS} digits, but this has ${digits.length}. Paste all of it, or its first ${PRINTED_DIGITS} digits.`);
+  }
+  return {digits, mayBeWords: !prefix && digits.length < PRINTED_DIGITS};
 }
 
-/** Returns the entries of all encoders whose digests start with `digits`. */
-async function listEntries(digits) {
-  const entries = [];
-  let cursor = "";
+/** Returns the `entries` of all encoders whose digests start with `digest`, and whether every member has answered. */
+async function listEntries(digest) {
+  const digits = digitsOf(digest), entries = [];
+  let cursor = "", isComplete = true;
   do {
     const page = await (await request("v1/entries", {prefix: digits.slice(0, PREFIX_DIGITS), cursor})).json();
-    entries.push(...page.entries.filter(entry => entry.digest.startsWith(`sha256:${digits}`)));
+    entries.push(...page.entries.filter(entry => digitsOf(entry.digest).startsWith(digits)));
+    isComplete &&= !page.unanswered?.length;
     cursor = page.cursor;
   } while (cursor);
-  return entries;
+  return {entries, isComplete};
+}
+
+async function isUnknownHash(digits) {
+  const {entries, isComplete} = await listEntries(digits);
+  return isComplete && !entries.length;
+}
+
+/** Returns the `labels` of an image whose features have been found, and whether it `isIndexed` or only a query. */
+async function findLabels({digest, encoder, source}) {
+  const {entries} = source === "encoder" ? {entries: []} : await listEntries(digest);
+  const own = entries.find(entry => `${entry.encoder}@${entry.version}` === encoder);
+  const labels = [own, ...entries].find(entry => entry?.labels?.length)?.labels ?? [];
+  return {labels, isIndexed: Boolean(own && !own.is_query)};
 }
 
 /** Returns those of `encoders` that have an image. Unlike a listing, this also finds entries in the cloud. */
-async function findHolders(digest, encoders) {
-  const checks = await Promise.allSettled(encoders.map(name => request(`v1/features/${digest}`, parseEncoder(name), {method: "HEAD"})));
-  return encoders.filter((_, index) => checks[index].status === "fulfilled");
-}
-
-/**
- * Returns the features of a hash with their origin, shape and labels. On a miss, it returns only the `holders`, which
- * are the other `encoders` that have the image. A lookup that a member did not answer throws, because it is no miss.
- */
-async function lookUpHash(digits, choice, encoders) {
-  const isWhole = digits.length === WHOLE_DIGITS;
-  if (!isWhole && (digits.length < PREFIX_DIGITS || digits.length > SHORT_DIGITS_MAX)) {
-    throw new Error(`A SHA-256 hash has ${WHOLE_DIGITS} digits, but this has ${digits.length}. Paste all of it, or its first ${PRINTED_DIGITS} digits.`);
-  }
-  let found;
-  try {
-    found = await requestFeatures(`v1/features/${digits}`, choice);
-  } catch (error) {
-    if (!["not_found", "unknown_encoder"].includes(error.code)) throw error;
-    const digest = isWhole ? digits : (await listEntries(digits))[0]?.digest;
-    return {holders: digest ? await findHolders(digest, encoders.filter(name => name !== choice)) : []};
-  }
-  const shape = /'shape': \((\d+), ?(\d+)\)/.exec(await found.npy.slice(0, NPY_HEADER_BYTES).text());
-  if (!shape) throw new Error(BROWSE_IS_OLDER);  // That of 0.11.0 forwards no features.
-  const entries = (await listEntries(found.digest.replace("sha256:", ""))).filter(entry => entry.labels?.length);
-  const entry = entries.find(({encoder, version}) => `${encoder}@${version}` === found.encoder) ?? entries[0];
-  return {...found, shape: `${shape[1]} × ${shape[2]}`, labels: entry?.labels ?? []};
+async function findHolders(digits, encoders) {
+  const digest = digits.length === WHOLE_DIGITS ? digits : (await listEntries(digits)).entries[0]?.digest;
+  if (!digest) return [];
+  const checks = await Promise.all(encoders.map(name => isCached(digest, name)));
+  return encoders.filter((_, index) => checks[index]);
 }
 
 function describeOrigin({source, node}) {
@@ -56,35 +66,49 @@ function describeOrigin({source, node}) {
   return [dot(source), element("strong", origin ?? `Hit from ${source} on ${node}`)];
 }
 
-function showHit(hit) {
-  const link = element("a.button", "Download .npy");
-  link.href = URL.createObjectURL(hit.npy);
-  link.download = `${shortHash(hit.digest)}.npy`;
+/** Saves the features. The browser's history does not keep them, so after a reload they are requested again. */
+async function download(hit) {
+  const npy = hit.npy ?? (await requestFeatures(`v1/features/${hit.digest}`, hit.encoder)).npy;
+  const href = URL.createObjectURL(npy);
+  Object.assign(element("a"), {href, download: `${shortHash(hit.digest)}.npy`}).click();
+  setTimeout(() => URL.revokeObjectURL(href), DOWNLOAD_START_MS_MAX);
+}
+
+/** Shows the card of an image. `onPictured` is called when it is known which of its files still exists. */
+function showHit(hit, onPictured) {
+  const button = element("button.download", "Download .npy");
+  button.addEventListener("click", () => download(hit).catch(error => setStatus(error.message, "error")));
   const fact = (name, ...content) => element("div", element("dt", name), element("dd", ...content));
   const labels = fact("Labels", ...labelLines(hit.labels));
-  const frame = HAS_PREVIEWS && hit.labels.length && pictureButton(hit, () => labels.replaceWith(fact("Labels", ...picturedLines(hit))));
+  const frame = HAS_PREVIEWS && hit.labels.length && pictureButton(hit, () => {
+    labels.replaceWith(fact("Labels", ...picturedLines(hit)));
+    onPictured();
+  });
   byId("entry").replaceChildren(...[
     frame,
     element("div",
       element("div", ...describeOrigin(hit), ` in ${formatDuration(hit.lookupMs)}`, element("small", hit.digest)),
-      element("dl", fact("Encoder", hit.encoder), fact("Shape", hit.shape), labels)),
-    link,
+      element("dl", fact("Encoder", hit.encoder), hit.shape && fact("Shape", hit.shape), labels)),
+    button,
   ].filter(Boolean));
 }
 
-function showMiss(digits, choice, holders, onChoose) {
-  const buttons = holders.map(name => {
+function offerEncoders(names, onChoose) {
+  const buttons = names.map(name => {
     const button = element("button", `Use ${name}`);
     button.addEventListener("click", () => onChoose(name));
     return button;
   });
   byId("entry").replaceChildren(...(buttons.length ? [element("div.controls", ...buttons)] : []));
-  const miss = `Miss: ${shortHash(digits)} is not cached`;
-  if (holders.length) return `${miss} for ${choice || "the default encoder"}. It is cached by ${holders.join(", ")}.`;
-  return sentences(`${miss}.`, digits.length < WHOLE_DIGITS && "A short hash is sought only on the devices. The cloud needs the whole one.");
 }
 
-function clearEntry() {
-  URL.revokeObjectURL(byId("entry").querySelector("a")?.href);
-  byId("entry").replaceChildren();
+/** `holders` are the other encoders that have the image, and `away` is the warning about members that may have it. */
+function describeMiss({name, digits, choice, holders, away}) {
+  const encoder = holders.length ? ` for ${choice || "the default encoder"}` : "";
+  return sentences(
+    away ? `No reachable device has ${name}${encoder}.` : `Miss: ${name} is not cached${encoder}.`,
+    holders.length && `It is cached by ${holders.join(", ")}.`,
+    !holders.length && digits.length < WHOLE_DIGITS && "A short hash is sought only on the devices. The cloud needs the whole one.",
+    away && `Note that ${away}`,
+  );
 }

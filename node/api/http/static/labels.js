@@ -2,7 +2,8 @@
 
 const PRINTED_DIGITS = 12;  // See protocol/keys.py.
 
-const shortHash = digest => digest.replace("sha256:", "").slice(0, PRINTED_DIGITS);
+const digitsOf = digest => digest.replace("sha256:", "");
+const shortHash = digest => digitsOf(digest).slice(0, PRINTED_DIGITS);
 
 /** Decodes a percent-encoded path. Bytes that are not UTF-8 become `\xe9`, as in the output of commands. */
 function decodePath(quoted) {
@@ -25,10 +26,13 @@ function locate({name = "", uri = ""}) {
 
 const labelTitle = label => [label.camera, locate(label).file].filter(Boolean).join(" · ");
 
+/** A list of results cuts a long name short, so the tooltip has all of it. */
+const nameElement = name => Object.assign(element("strong.name", name), {title: name});
+
 function labelLine(label) {
   const {time, last_time: lastTime} = label;
   const period = time && `${formatTime(time)}${lastTime > time ? ` to ${formatTime(lastTime)}` : ""}`;
-  return element("div", element("strong", labelTitle(label)),
+  return element("div", nameElement(labelTitle(label)),
     element("small", [locate(label).folder, period].filter(Boolean).join(" · ")));
 }
 

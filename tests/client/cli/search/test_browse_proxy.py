@@ -191,21 +191,49 @@ async def test_hash_is_looked_up_with_its_picture_and_other_encoders(browser, ru
 
 
 @pytest.mark.slow
-async def test_picture_has_the_name_of_the_file_that_it_shows(browser, run, url, tmp_path):
-    await index(run, tmp_path, ["original.png"])
+async def test_picture_has_the_name_of_the_file_that_it_shows(browser, run, url, tmp_path, reads_text):
+    digest, _ = await index(run, tmp_path, ["original.png", "other.png"])
     (tmp_path / "copy.png").write_bytes((tmp_path / "original.png").read_bytes())
     os.utime(tmp_path / "copy.png")  # The newer label comes first.
     await run("put", "--label", tmp_path / "copy.png")
     Image.new("RGB", (9, 9)).save(tmp_path / "copy.png")
+    card = "byId('entry').innerText.replace(/ in .*/, '')"
     async with open_page(browser, url, DESKTOP) as page:
         await page.wait_for("Healthy")
-        await page.submit(text="a cat")
-        await page.wait_until(f"{PICTURES} == 1")
+        await page.submit(text=digest)
+        await page.wait_for("Also indexed as copy.png")
+        await page.wait_for("Closest to original.png")
+        card_of_hash = await page.evaluate(card)
+        await page.drop(tmp_path / "original.png")
+        await page.wait_until("!byId('text').value && document.querySelector('#entry img') && shown.result")
+        assert await page.evaluate(card) == card_of_hash
+        await page.activate("#matches .link")
+        await page.wait_until(f"{PICTURES} == 1 && !byId('entry').innerText")
         assert await page.evaluate("document.querySelector('#matches strong').innerText") == "original.png"
         await page.activate("#matches .frame")
         await page.wait_for("Also indexed as copy.png")
         await page.activate("#more-like")
-        await page.wait_until("document.activeElement.id == 'search-status'")
+        await page.wait_for("Closest to original.png")
+        await page.wait_until("document.activeElement.matches('#matches .frame')")
+
+
+@pytest.mark.slow
+async def test_phone_has_even_tiles_and_keeps_an_issue_in_view(browser, run, url, cluster, node, tmp_path, reads_text):
+    digest, *_ = await index(run, tmp_path, ["a.png", f"{'n' * 236}.png", *(f"{number}.png" for number in range(7))])
+    await cluster.add_dead_peer(node, "kitchen")
+    boxes = "[...document.querySelectorAll('#matches %s')].map(each => each.getBoundingClientRect().toJSON())"
+    async with open_page(browser, url, PHONE) as page:
+        await page.wait_for("Degraded")
+        await page.submit(text=digest)
+        await page.wait_for("Closest to a.png")
+        names, links, scores = [await page.evaluate(boxes % each) for each in ("strong", ".link", "small")]
+        assert max(name["height"] for name in names) < 44 <= min(link["height"] for link in links)
+        assert all(link["right"] + 10 <= score["left"] for link, score in zip(links, scores, strict=True))
+        await page.evaluate("scrollTo(0, 400)")
+        assert "kitchen" in await page.evaluate("byId('show-issues').innerText")
+        assert (await page.is_on_screen("#show-issues"), await page.is_on_screen(".issue")) == (True, False)
+        await page.click("#show-issues")
+        assert await page.is_on_screen(".issue h2")
 
 
 async def test_listing_needs_a_prefix_and_has_no_features(run, url, session, tmp_path):
