@@ -228,7 +228,7 @@ async def test_phone_has_even_tiles_and_keeps_an_issue_in_view(browser, run, url
         await page.wait_for("Closest to a.png")
         names, links, scores = [await page.evaluate(boxes % each) for each in ("strong", ".link", "small")]
         assert max(name["height"] for name in names) < 44 <= min(link["height"] for link in links)
-        assert all(link["right"] + 10 <= score["left"] for link, score in zip(links, scores, strict=True))
+        assert 10 <= scores[0]["left"] - links[0]["right"] < links[1]["left"] - scores[0]["right"]
         await page.evaluate("scrollTo(0, 400)")
         assert "kitchen" in await page.evaluate("byId('show-issues').innerText")
         assert (await page.is_on_screen("#show-issues"), await page.is_on_screen(".issue")) == (True, False)
