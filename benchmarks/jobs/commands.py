@@ -28,6 +28,8 @@ from benchmarks.support import checks, report, servers
 SHAPE = (257, 384)
 MANY = 100
 ENCODER, VERSION = "mine", "1"
+# With more threads, OpenBLAS would spin after its import, which would flatter `edgecache get`.
+IMPORTS = "import os; os.environ.update(OPENBLAS_NUM_THREADS=str(1)); import aiohttp, numpy"
 
 
 def build_environment(bytecode: Path) -> dict[str, str]:
@@ -44,9 +46,8 @@ def measure_cpu_s(command: list[str], expected: dict[str, np.ndarray], environme
         subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.DEVNULL, check=True)
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         output = Path(directory, command[-1])
-        saved = dict.fromkeys(expected, np.load(output)) if output.suffix == ".npy" else load_file(output)
-    for digest, features in expected.items():
-        checks.check_features(saved[digest], features)
+        for digest, features in expected.items():
+            checks.check_features(np.load(output) if output.suffix == ".npy" else load_file(output)[digest], features)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
@@ -77,6 +78,7 @@ def main() -> None:
             "`edgecache get`, one hash": ([program, *get, digest, "-o", "features.npy"], one),
             f"`edgecache get`, {MANY} hashes": ([program, *get, *entries, "-o", "features.safetensors"], entries),
             "curl, one hash": (["curl", "-fsS", "--noproxy", "*", entry_url, "-o", "features.npy"], one),
+            "Python, to import aiohttp and numpy": ([sys.executable, "-c", IMPORTS], {}),
         }
         if options.compare:
             other = str(options.compare.absolute())

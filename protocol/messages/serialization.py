@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -30,9 +31,12 @@ CLOUD_NODE_REQUESTS: Final = _find_kinds(Trait.TO_CLOUD_NODE)
 WITH_BLOB: Final = _find_kinds(Trait.BLOB)
 
 _encoder = msgspec.msgpack.Encoder()
-_decoders: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    kind: msgspec.msgpack.Decoder(message) for kind, message in MESSAGES.items()
-}
+
+
+@cache
+def _get_decoder(kind: int) -> msgspec.msgpack.Decoder[Any]:
+    """Return the decoder of a message kind. Building all of them at import would slow down every short command."""
+    return msgspec.msgpack.Decoder(MESSAGES[kind])
 
 
 def split_blob(request: Message, sizes: Iterable[int], blob: memoryview) -> list[memoryview]:
@@ -54,7 +58,7 @@ def encode(message: Message | Member) -> bytes:
 def decode(kind: int, head: bytes | memoryview) -> Message:
     """Parse a message of a known `kind`. Raises `RemoteProtocolError` if `head` is malformed."""
     try:
-        message: Message = _decoders[kind].decode(head)
+        message: Message = _get_decoder(kind).decode(head)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # Deep nesting causes RecursionError.
         raise RemoteProtocolError(f"{MESSAGES[kind].__name__} cannot be decoded: {error}") from None
     return message
