@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import socket
 import struct
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -68,6 +69,14 @@ async def test_response_names_encoder_and_source(client: Client, node: LocalNode
     assert headers["Server-Timing"].startswith('lookup;desc="memory";dur=')
     assert headers["ETag"].startswith('"')
     assert headers["Cache-Control"] == "private, no-cache"
+
+
+async def test_small_hit_is_sent_with_its_headers_in_one_write(client: Client, monkeypatch) -> None:
+    await client.post("/v1/features", data=PHOTO)
+    sent, send = [], socket.socket.send
+    monkeypatch.setattr(socket.socket, "send", lambda sock, data: sent.append(bytes(data)) or send(sock, data))
+    body = await (await client.get(URL)).read()
+    assert [data.endswith(body) for data in sent if data.startswith(b"HTTP/1.1 200")] == [True]
 
 
 @pytest.mark.parametrize("spelling", [DIGEST.hex(), DIGEST.hex().upper(), f"sha256:{DIGEST.hex()}"])
