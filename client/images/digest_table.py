@@ -42,6 +42,8 @@ class FileState(NamedTuple):
     size_bytes: int
     modified_ns: int
     changed_ns: int
+    head_checksum: bytes = b""
+    """Covers the start of the file, if its change time is not reliable."""
 
 
 class FileRecord(NamedTuple):
@@ -123,7 +125,8 @@ def _choose_slot(records: list[bytes], tag: bytes) -> int:
 def _checksum(state: FileState, body: bytes) -> bytes:
     if _BODY.unpack(body)[1].startswith(_NO_CAPTURE_TIME):
         body = _TIME_SEARCH_VERSION + body
-    return blake2b(body + b"%d %d %d " % state[1:] + state.identity, digest_size=_CHECKSUM_BYTES).digest()
+    metadata = b"%d %d %d " % (state.size_bytes, state.modified_ns, state.changed_ns)
+    return blake2b(body + metadata + state.identity + state.head_checksum, digest_size=_CHECKSUM_BYTES).digest()
 
 
 def _pack(record: FileRecord) -> bytes:

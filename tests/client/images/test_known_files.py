@@ -7,6 +7,7 @@ import shutil
 import time
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from types import SimpleNamespace
 
 import edgecache
 import numpy as np
@@ -150,6 +151,25 @@ async def test_only_put_trusts_other_file_systems(run, node, connect, reads, mon
     assert len(reads) == 5
     edit()
     assert digest_of(TAN).hex() in (await run("put", "a.jpg"))[1]
+
+
+@pytest.mark.parametrize("offset", [0, known_files.HEAD_BYTES - 1])
+async def test_put_notices_edited_metadata_without_a_change_time(run, reads, monkeypatch, offset):
+    def fstat_on_fat(descriptor):
+        status = os.fstat(descriptor)
+        return SimpleNamespace(
+            st_mode=status.st_mode, st_ino=status.st_ino, st_size=status.st_size, st_mtime_ns=0, st_ctime_ns=0
+        )
+
+    monkeypatch.setattr(isolate(monkeypatch, known_files, "os"), "fstat", fstat_on_fat)
+    data = bytearray(3 * known_files.HEAD_BYTES)
+    Path("a.jpg").write_bytes(data)
+    for _ in range(2):
+        assert digest_of(data).hex() in (await run("put", "a.jpg"))[1]
+    assert len(reads) == 1
+    data[offset] = 1
+    edit(data=data)
+    assert digest_of(data).hex() in (await run("put", "a.jpg"))[1]
 
 
 @pytest.mark.parametrize("path", ["/dev/shm", "/proc"])
