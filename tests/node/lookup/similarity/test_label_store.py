@@ -10,7 +10,7 @@ from edgecache.node.writes.batches import PutResult
 from edgecache.protocol.errors import TooManyLabels
 from edgecache.protocol.keys import EncoderIdentity
 from edgecache.protocol.label_records import record_key
-from edgecache.protocol.labels import LABELS_MAX, ImageLabel
+from edgecache.protocol.labels import LABELS_MAX, ImageLabel, LabelQuery
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
@@ -75,8 +75,21 @@ async def test_label_beyond_the_limit_is_refused_and_the_others_can_still_change
         labels = [ImageLabel(f"{number}.jpg") for number in range(LABELS_MAX - 1)]
         for label in *labels, ImageLabel("", "door", 10, 10), ImageLabel("", "door", 20, 20):
             assert await node.labels.add(features, label)
-        for label in ImageLabel("another.jpg"), ImageLabel("", "door", 900, 900):
+        for label in ImageLabel("another.jpg"), ImageLabel("", "gate", 900, 900):
             with pytest.raises(TooManyLabels):
                 await node.labels.add(features, label)
         (found,) = (await node.labels.get_many([features.key.digest], ENCODER, LookupScope.LOCAL, 1)).values()
         assert set(found) == {*labels, ImageLabel("", "door", 10, 20)}
+
+
+@in_virtual_time
+async def test_recurring_frame_joins_the_oldest_sightings_of_the_camera_that_has_most():
+    async with LocalCluster() as cluster:
+        node, features = await start_with_features(cluster)
+        others = [ImageLabel("a.jpg"), ImageLabel("", "gate", 1, 1), ImageLabel("", "gate", 50, 50)]
+        sightings = [ImageLabel(f"{time}.jpg", "sign", time, time + 5) for time in range(100, 4100, 100)]
+        for label in *others, *sightings:
+            assert await node.labels.add(features, label)
+        (found,) = (await node.labels.get_many([features.key.digest], ENCODER, LookupScope.LOCAL, 1)).values()
+        assert set(found) == {*others, *sightings[-12:], ImageLabel("100.jpg", "sign", 100, 2805)}
+        assert all(any(map(LabelQuery("sign", *each.span).matches, found)) for each in sightings)
