@@ -163,7 +163,7 @@ async def test_put_notices_edited_metadata_without_a_change_time(run, reads, mon
 
     monkeypatch.setattr(isolate(monkeypatch, known_files, "os"), "fstat", fstat_on_fat)
     data = bytearray(3 * known_files.HEAD_BYTES)
-    Path("a.jpg").write_bytes(data)
+    edit(data=data)
     for _ in range(2):
         assert digest_of(data).hex() in (await run("put", "a.jpg"))[1]
     assert len(reads) == 1
