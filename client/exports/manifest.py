@@ -41,6 +41,8 @@ class Part(Struct, frozen=True):
     encoder_digest: _Digest
     features: PackFile
     labels: PackFile | None = None
+    has_puts: bool = True
+    """False spares the next export the reading of these features. Releases up to 0.12.0 omit it."""
 
 
 class _Header(Struct, frozen=True):

@@ -31,7 +31,7 @@ class RetentionRules:
         *,
         find_encoder: Callable[[bytes], EncoderIdentity | None],
         knows_encoders: Callable[[], bool],
-        stamp_of: Callable[[bytes], int],
+        last_delete: Callable[[bytes], int],
         may_be_held: Callable[[bytes], bool],
         is_file_label_held: Callable[[bytes], bool],
     ) -> None:
@@ -40,13 +40,13 @@ class RetentionRules:
         Args:
             find_encoder: Looks up an encoder digest.
             knows_encoders: Returns False during startup, when an entry of any unknown encoder may be a label.
-            stamp_of: Returns the stamp of the last write to a key.
+            last_delete: Returns the stamp of the last delete that covers a key.
             may_be_held: Returns False only if no member holds a key.
             is_file_label_held: Returns True only if some member holds a label record that names a file.
         """
         self._find_encoder = find_encoder
         self._knows_encoders = knows_encoders
-        self._stamp_of = stamp_of
+        self._last_delete = last_delete
         self._may_be_held = may_be_held
         self._is_file_label_held = is_file_label_held
         self._reprieves = REPRIEVES_MAX
@@ -58,11 +58,11 @@ class RetentionRules:
         return None if labeled is None else key[:DIGEST_BYTES] + labeled
 
     def is_file_label(self, payload: Payload) -> bool:
-        """Return whether `payload` is a label record that names a file, and whose features have not been replaced."""
+        """Return whether `payload` is a label record that names a file, and whose features have not been deleted."""
         labeled = labeled_encoder(payload.key.encoder)
         if labeled is None:
             return False
-        record = unpack_record(payload, self._stamp_of(payload.key.digest + labeled))
+        record = unpack_record(payload, self._last_delete(payload.key.digest + labeled))
         return record is not None and record.has_file
 
     def has_file_label(self, key: bytes) -> bool:

@@ -14,6 +14,7 @@ from ....common.escaping import echo, escape_controls
 from ....common.progress import ProgressBar
 from ....protocol.coverage import describe_vanished
 from ....protocol.errors import InvalidValue
+from ....protocol.labels import LABELS_MAX
 from ...exports.exporting import IncompleteExport, export_entries, has_vector, holds_vectors
 from ...exports.importing import Import
 from ...exports.manifest import read_manifest
@@ -37,6 +38,7 @@ _BACKUP_REMEDY = (
     "/var/lib/edgecache for the service, or else ~/.local/share/edgecache. It lacks the entries that are only in "
     "memory, as with --disk 0 or --disk-admit second-use."
 )
+_INCOMPLETE = "no_space", "unsaved", "unverifiable", "too_many_labels"
 _SKIPPED = {
     "present": "already cached",
     "deleted": "deleted or overwritten in this cluster (--overwrite stores them)",
@@ -44,6 +46,7 @@ _SKIPPED = {
     "expired": "older than --max-age",
     "no_space": "too large for any node (increase --memory or --disk)",
     "unsaved": "only in memory, because a disk is full or failing (see edgecache status, then import again)",
+    "too_many_labels": f"without room for all exported labels, since an image has at most {LABELS_MAX}",
     "failed": "not imported because of errors",
 }
 
@@ -137,7 +140,7 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
     else:
         skipped = (f"{counts[name]:,} {reason}" for name, reason in _SKIPPED.items() if counts[name])
         say("; ".join([f"imported {counts['stored']:,} of {_count_entries(total)}", *skipped]))
-    is_partial = job.has_errors or warning or counts["no_space"] or counts["unsaved"] or counts["unverifiable"]
+    is_partial = job.has_errors or warning or any(counts[name] for name in _INCOMPLETE)
     # Under --max-age, every backup has some expired entries. One that has nothing else restores nothing.
     is_too_old = counts["expired"] and not counts["stored"] and not counts["present"]
     return NOT_FOUND if is_partial or is_too_old else SUCCESS

@@ -152,9 +152,10 @@ class Labeler:
         if page is None:
             self._is_listing_done = True
             return
+        stale = set(page[0].stale_labels)
         for entry in page[0].entries:
             is_same_version = entry.version == encoder.version or encoder.is_spelled(entry.version)
-            if entry.encoder == encoder.name and is_same_version and not entry.is_query:
+            if entry.encoder == encoder.name and is_same_version and not entry.is_query and entry.digest not in stale:
                 self._known.update(_hash_label(entry.digest, label) for label in entry.labels if not label.camera)
         self._is_listing_done = len(self._known) >= KNOWN_LABELS_MAX
 

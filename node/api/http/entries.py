@@ -110,8 +110,9 @@ class EntriesApi:
             cursor, progress = page.cursor.format(), done / len(encoders)
         names = list(map(registry.display_name, encoders))
         unanswered, remedy = find_unanswered(node, page)
+        stale = [format_digest(entry.key.digest) for entry in page.entries if entry.has_stale_labels and entry.labels]
         return EntryPage(
-            entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy, labels_only, vanished
+            entries, cursor, progress, page.unlisted, unanswered, names, stamp, remedy, labels_only, vanished, stale
         )
 
     def _describe_entry(self, entry: ListedEntry) -> Entry:

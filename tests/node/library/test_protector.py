@@ -196,7 +196,7 @@ async def test_indexing_again_restores_evicted_images_in_one_pass(size):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["unlabel", "prune", "earlier release", "overwrite", "while away", "too many"])
+@pytest.mark.parametrize("how", ["unlabel", "prune", "earlier release", "while away", "too many"])
 @in_virtual_time
 async def test_removing_the_label_ends_the_protection(how, monkeypatch):
     if how == "too many":
@@ -208,9 +208,7 @@ async def test_removing_the_label_ends_the_protection(how, monkeypatch):
         if how == "while away":
             await fleet.kill(2)
         for number in ended:
-            if how == "overwrite":
-                await node.writes.put(features_of(number))
-            elif how == "earlier release":
+            if how == "earlier release":
                 await node.writes.put(pack_pruned_record(key_of(number), 0))
             else:
                 await node.labels.remove(key_of(number), label_of(number), prune=how == "prune")

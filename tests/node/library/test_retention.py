@@ -16,7 +16,7 @@ def create_rules(*, is_held=True, is_marked=False, stamp=0):
     return RetentionRules(
         find_encoder={each.digest: each for each in (MODEL, label_encoder(MODEL.digest))}.get,
         knows_encoders=lambda: True,
-        stamp_of=lambda key: stamp,
+        last_delete=lambda key: stamp,
         may_be_held=lambda key: is_held,
         is_file_label_held=lambda key: is_marked and key == LABEL,
     )

@@ -505,3 +505,112 @@ async def test_added_since_selects_old_photographs_that_were_just_labeled(clock,
 async def test_only_its_owner_can_read_an_export(run, cache, tmp_path, name):
     assert (await run("export", name))[0] == 0
     assert {path.stat().st_mode & 0o077 for path in tmp_path.rglob("*")} == {0}
+
+
+class Shop:
+    """Three photographs, and the commands and client of one node."""
+
+    def __init__(self, run, cache, url):
+        self.run = lambda *arguments: run(*arguments, "--url", url)
+        self.cache = cache
+        self.digests = [digest_of(b"\0%d" % number).hex() for number in range(3)]
+
+    async def scan(self, *folders):
+        assert (await self.run("put", "--label", "--prune", "--yes", *(folders or ["photos"])))[0] == 0
+
+    async def correct(self, number, value):
+        features = await self.cache.get(self.digests[number])
+        await self.cache.put(
+            self.digests[number], np.full(features.shape, value, "f4"), encoder=features.key.encoder.name
+        )
+
+    async def is_corrected(self, number, value):
+        return np.allclose((await self.cache.get(self.digests[number])).array, value)
+
+    async def names(self):
+        return sorted([label.name async for entry in self.cache.entries() for label in entry.labels])
+
+
+@pytest.fixture
+async def start_shop(run, cluster, serve, connect, tmp_path, monkeypatch):
+    """Provide `await start_shop()`, which returns a `Shop` with a wiped node."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(pack, "ENTRIES_MAX", 2)
+    (tmp_path / "photos").mkdir()
+    for number in range(3):
+        (tmp_path / f"photos/{number}.jpg").write_bytes(b"\0%d" % number)
+    names = iter("abc")
+
+    async def start():
+        node = await cluster.start(name := next(names), cluster=name)
+        await serve(node)
+        return Shop(run, await connect(node), node.url)
+
+    return start
+
+
+@pytest.fixture
+async def shop(start_shop):
+    """A shop that has exported its photographs with article numbers and one corrected value."""
+    shop = await start_shop()
+    await shop.scan()
+    for number, digest in enumerate(shop.digests):
+        await shop.cache.label(digest, name=f"article-{number}")
+    await shop.correct(0, 7)
+    assert (await shop.run("export", "backup"))[0] == 0
+    return shop
+
+
+@pytest.mark.parametrize("is_from_0_12", [False, True])
+async def test_a_scan_after_a_wipe_does_not_defeat_the_backup(shop, start_shop, tmp_path, is_from_0_12):
+    expected = await shop.names()
+    assert len(expected) == 6
+    if is_from_0_12:
+        path = tmp_path / "backup" / MANIFEST_NAME
+        path.write_text(path.read_text().replace("has_puts", "unknown"))
+    for _ in range(2):  # The restored entries must make a backup that is as good.
+        shop = await start_shop()
+        await shop.scan()
+        status, _, errors = await shop.run("export", "backup")
+        assert status == 1
+        assert "lacks the labels of 3 of its entries and the values that were put for 1 of its entries" in errors
+        assert (await shop.run("import", "backup"))[:2] == (0, "imported 3 of 3 entries\n")
+        assert (await shop.names(), await shop.is_corrected(0, 7)) == (expected, True)
+        assert shop.digests[0] in [match.digest for match in await shop.cache.similar(shop.digests[1], since=0)]
+        assert (await shop.run("import", "backup"))[:2] == (0, "imported 0 of 3 entries; 3 already cached\n")
+        assert (await shop.run("export", "backup"))[0] == 0
+
+
+async def test_a_put_stays_one_in_the_backup_of_a_restored_cluster(shop, start_shop):
+    restored = await start_shop()
+    assert [(await restored.run(command, "backup"))[0] for command in ("import", "export")] == [0, 0]
+    wiped = await start_shop()
+    await wiped.scan()
+    assert (await wiped.run("import", "backup"))[0] == 0
+    assert await wiped.is_corrected(0, 7)
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+async def test_what_was_removed_or_replaced_stays_so_and_fails_no_export(shop, start_shop, tmp_path, is_wiped):
+    if is_wiped:
+        shop = await start_shop()
+        await shop.scan()
+        await shop.cache.label(shop.digests[1], name="article-1")
+    await shop.correct(0, 8)
+    await shop.cache.unlabel(shop.digests[1], name="article-1")
+    await shop.cache.forget(shop.digests[2])
+    (tmp_path / "photos").rename("moved")
+    await shop.scan("moved", "photos")
+    assert (await shop.run("import", "backup"))[0] == 0
+    assert await shop.names() == ["article-0", "moved/0.jpg", "moved/1.jpg", "moved/2.jpg"]
+    assert await shop.is_corrected(0, 8)
+    assert (await shop.run("export", "backup"))[0] == 0
+
+
+async def test_an_older_backup_brings_back_no_label_that_a_newer_one_has_removed(shop, start_shop):
+    await shop.cache.unlabel(shop.digests[1], name="article-1")
+    assert (await shop.run("export", "newer"))[0] == 0
+    wiped = await start_shop()
+    await wiped.scan()
+    assert [(await wiped.run("import", name))[0] for name in ("newer", "backup")] == [0, 0]
+    assert await wiped.names() == await shop.names()

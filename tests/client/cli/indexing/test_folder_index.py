@@ -194,6 +194,13 @@ async def test_only_changed_or_removed_labels_are_sent_again(run, names, sent, n
     assert (sent, await names()) == (FILES[:3], FILES)
 
 
+async def test_label_that_a_put_has_not_renewed_is_sent_again(run, names, sent, node):
+    digest = digest_of(b"\0" + bytes(Path.cwd() / FILES[2]))
+    await node.writes.put(node.store.peek(digest + node.versions.registry.own.digest))  # As on a member of 0.12.0.
+    await run("put", "--label", "photos")
+    assert sent == [FILES[0], FILES[2]]
+
+
 async def test_labels_are_sent_if_the_listing_fails(run, names, sent, monkeypatch):
     async def refuse(self):
         raise Refused(404, "the node runs an older release")

@@ -17,7 +17,7 @@ from edgecache.protocol import payload as payloads
 from edgecache.protocol.fences import STAMPS_PER_S
 from edgecache.protocol.keys import EncoderIdentity, QueryKey, SearchableKey, format_digest
 from edgecache.protocol.label_records import pack_record, record_key
-from edgecache.protocol.labels import ImageLabel
+from edgecache.protocol.labels import LABELS_MAX, ImageLabel
 from edgecache.protocol.listing import IMPORT_ENTRIES_MAX, Cursor, join_frames
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.cluster import Cluster
@@ -61,7 +61,7 @@ async def test_a_repeated_import_stores_nothing_and_leaves_no_tombstones():
         assert await load(cluster.nodes[4], *entries, *records) == {"present": len(entries)}
         assert await labels_of(cluster.nodes[3], entries[0].key) == [LABEL]
         assert not any(len(node.order.tombstones) or node.order.clock == 2**52 for node in cluster.nodes)
-        await cluster.nodes[1].writes.put(payload(0, 2))  # The source's stamp must not protect the labels.
+        await cluster.nodes[1].writes.delete([entries[0].key.packed])  # The source's stamp must not protect the labels.
         assert await labels_of(cluster.nodes[3], entries[0].key) == []
 
 
@@ -109,7 +109,7 @@ async def test_a_backup_restores_the_same_write_but_not_an_older_one():
         node = cluster.nodes[0]
         old, new = [(await node.writes.put(payload(0, value))).payload for value in (1, 2)]
         assert await load(node, old, pack_record(old, [LABEL])) == {"present": 1}
-        assert (await read_everywhere(cluster, old.key), await labels_of(node, old.key)) == ({2}, [])
+        assert (await read_everywhere(cluster, old.key), await labels_of(node, old.key)) == ({2}, [LABEL])
         for each in cluster.nodes:
             each.store.remove(old.key.packed)
         await cluster.wait_until(cluster.directories_converged)
@@ -244,3 +244,61 @@ async def test_member_with_a_working_disk_makes_up_for_a_failing_one(flag, outco
         node.persistence.save_entries = AsyncMock(return_value=False)
         node.peers.check_disk = AsyncMock(side_effect=lambda member, keys, timeout_s: dict.fromkeys(keys, flag))
         assert await load(node, payload()) == {outcome: 1}
+
+
+@pytest.mark.parametrize("is_marked", [True, False])
+@in_virtual_time
+async def test_put_replaces_the_fill_that_has_inherited_its_stamp(is_marked):
+    async with bare_cluster() as cluster:
+        node = cluster.nodes[0]
+        put = (await node.writes.put(payload(0, 2))).payload
+        for each in cluster.nodes:
+            each.store.remove(put.key.packed)
+            fill = payload().with_entry_version(each.local_writer.version_for_fill(put.key))
+            assert (fill.stamp, fill.is_put) == (put.stamp, False)
+            each.store.put(fill if is_marked else fill.with_stamp(put.stamp))  # 0.12.0 marks no fill.
+        assert await load(node, put) == {"stored": 1}
+        assert await read_everywhere(cluster, put.key) == {2}
+        assert await load(node, put) == {"present": 1}
+
+
+@in_virtual_time
+async def test_exported_fill_replaces_nothing_although_it_has_a_stamp():
+    async with bare_cluster(1) as cluster:
+        (node,) = cluster.nodes
+        await load(node, payload())
+        fill = payload(0, 2).with_entry_version(EntryVersion(node.writes.clock()))
+        assert await load(node, fill) == {"present": 1}
+        assert await read_everywhere(cluster, fill.key) == {1}
+
+
+@in_virtual_time
+async def test_older_backup_does_not_replace_the_put_of_a_newer_one():
+    async with bare_cluster(1) as cluster:
+        (node,), stamp = cluster.nodes, cluster.nodes[0].writes.clock()
+        assert await load(node, payload(0, 2).with_stamp(stamp)) == {"stored": 1}
+        assert await load(node, payload(0, 1).with_stamp(stamp - 1)) == {"present": 1}
+        assert await read_everywhere(cluster, payload().key) == {2}
+
+
+@in_virtual_time
+async def test_labels_that_do_not_fit_are_reported():
+    async with bare_cluster(1) as cluster:
+        (node,), entry = cluster.nodes, payload()
+        labels = [ImageLabel(f"{number}.png") for number in range(LABELS_MAX)]
+        await load(node, entry, pack_record(entry, labels))
+        assert await load(node, entry, entry, pack_record(entry, [LABEL])) == {"too_many_labels": 1}
+        assert await labels_of(node, entry.key) == labels
+
+
+@in_virtual_time
+async def test_labels_are_not_merged_once_the_deletes_since_the_export_are_forgotten():
+    async with bare_cluster(1, tombstones_max=64) as cluster:
+        node, exported, other = cluster.nodes[0], cluster.nodes[0].writes.clock(), ImageLabel("b.jpg")
+        await asyncio.sleep(1)
+        for number in range(640):
+            await node.writes.delete([payload(number).key.digest])
+        await cluster.wait_until(lambda: not node.order.stamp_of(payload().key))
+        await load(node, payload(), pack_record(payload(), [other]))
+        assert await load(node, payload(), pack_record(payload(), [LABEL]), exported=exported) == {"unverifiable": 1}
+        assert await labels_of(node, payload().key) == [other]
