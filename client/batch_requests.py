@@ -37,12 +37,12 @@ async def locate_batch(
 
 
 async def delete_batch(
-    core: ClientCore, digests: Sequence[bytes], encoder: str | None, version: str | None
+    core: ClientCore, digests: Sequence[bytes], encoder: str | None, version: str | None, hidden: set[bytes]
 ) -> dict[bytes, bool | None]:
-    """Do what `ClientCore.delete` does for each digest, as one write."""
+    """Do what `ClientCore.delete` does for each digest, as one write. Add those that a library keeps to `hidden`."""
     encoder, version = parse_encoder(encoder, normalize_version(version))
     options = RequestOptions(encoder, version, None, core.options.namespace)
-    parse = partial(responses.parse_deletions, digests=digests)
+    parse = partial(responses.parse_deletions, digests=digests, hidden=hidden)
     return await core.write("POST", "/v1/features:batchDelete", parse, **_describe(digests, options))
 
 

@@ -60,6 +60,8 @@ class Imports:
         warning = await self._encoders.announce(encoder, features[0].dim)
         if records:
             await self._encoders.announce(records[0].key.encoder)
+        if any(payload.is_of_pixels for payload in features):
+            await self._encoders.announce_pixels()
         result = await self._importer.store(features, records, exported, overwrite=overwrite, fence=fence)
         self._versions.registry.register_payload(features[0])  # The encoder may have just been retired.
         result.warning = warning or self._describe_mismatch(encoder)

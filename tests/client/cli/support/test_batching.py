@@ -12,7 +12,8 @@ from edgecache.protocol import messages
 from edgecache.protocol.problems import ProblemCode
 
 from tests.cluster import wait_until
-from tests.node.tiers.cloud.helpers import cloud
+from tests.node.tiers.cloud.helpers import cloud, packed
+from tests.node.tiers.cloud.helpers import payload as library_entry
 from tests.spies import watch
 
 MINE = {"encoder": "mine", "version": "1"}
@@ -71,6 +72,18 @@ async def test_rm_reports_what_only_the_cloud_holds(run, cluster, connect, serve
         assert await select(run, "found", "has", *url, *FLAGS) == HELD
         assert await select(run, "forgotten", "rm", *url, *flags) == HELD
         assert not await cache.get_many(DIGESTS)
+
+
+async def test_rm_says_that_the_entry_of_a_library_is_only_hidden(run, cluster, connect, serve):
+    async with cloud() as (tier, objects):
+        node, entry = await cluster.start("reader", cloud=tier), library_entry(1)
+        await packed(objects, entry)
+        await store(connect, node)
+        url, digest = str((await serve(node)).make_url("/")).rstrip("/"), entry.key.digest.hex()
+        status, output, errors = await run("rm", "--url", url, digest, HELD[0])
+        assert (status, output) == (0, f"{digest}  hidden\n{HELD[0]}  forgotten\n")
+        assert "a feature library keeps its bytes" in errors
+        assert await tier.get(entry.key.packed) is None
 
 
 async def test_rm_records_the_delete_for_a_member_that_does_not_respond(run, cluster, node, connect):
