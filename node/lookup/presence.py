@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from ..discovery.node_id import NodeId
     from ..peers.peer_selector import PeerSelector
@@ -20,6 +20,10 @@ class PresenceCheck:
     def __init__(self, store: TieredStore, selector: PeerSelector) -> None:
         self._store = store
         self._selector = selector
+
+    def is_any_possible(self, keys: Sequence[bytes]) -> bool:
+        """Return False if `find` would return none of `keys`. This does no I/O."""
+        return bool(keys) and bool(self._selector.peers.peer_ids() or self._store.select_held(keys))
 
     async def find(self, keys: Iterable[bytes], timeout_s: float, *, skips_queries: bool = False) -> set[bytes]:
         """Return the `keys` that this node or an available member holds, optionally not counting query images."""

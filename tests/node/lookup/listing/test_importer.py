@@ -108,7 +108,7 @@ async def test_a_backup_restores_the_same_write_but_not_an_older_one():
     async with bare_cluster() as cluster:
         node = cluster.nodes[0]
         old, new = [(await node.writes.put(payload(0, value))).payload for value in (1, 2)]
-        assert await load(node, old, pack_record(old, [LABEL])) == {"present": 1}
+        assert await load(node, old, pack_record(old, [LABEL])) == {"stored": 1}  # Only its label.
         assert (await read_everywhere(cluster, old.key), await labels_of(node, old.key)) == ({2}, [LABEL])
         for each in cluster.nodes:
             each.store.remove(old.key.packed)
@@ -123,7 +123,7 @@ async def test_missing_labels_are_added_but_deleted_ones_are_not():
     async with bare_cluster() as cluster:
         node, entry = cluster.nodes[0], payload()
         await load(node, entry)
-        assert await load(node, entry, pack_record(entry, [LABEL])) == {"present": 1}
+        assert await load(node, entry, pack_record(entry, [LABEL])) == {"stored": 1}
         assert await labels_of(node, entry.key) == [LABEL]
         await node.writes.delete([record_key(entry.key).packed])
         await load(node, entry, pack_record(entry, [LABEL]))
