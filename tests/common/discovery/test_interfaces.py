@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import ifaddr
 import pytest
+from edgecache.common.discovery import interfaces
 from edgecache.common.discovery.interfaces import (
     InterfaceAddress,
     addresses_to_announce,
@@ -77,7 +78,7 @@ def patch_adapters(monkeypatch: pytest.MonkeyPatch, *pairs: tuple[str, str]) -> 
     for number, (name, host) in enumerate(pairs):
         ip = ifaddr.IP((host, 0, 0) if ":" in host else host, 64 if ":" in host else 24, name)
         adapters.append(ifaddr.Adapter(name, name, [ip], index=number))
-    monkeypatch.setattr(ifaddr, "get_adapters", lambda: adapters)
+    monkeypatch.setattr(interfaces.ifaddr, "get_adapters", lambda: adapters)
 
 
 @pytest.mark.parametrize(
