@@ -5,7 +5,7 @@ from functools import reduce
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.protocol.labels import LABELS_MAX, ImageLabel, merge_labels, parse_time
+from edgecache.protocol.labels import LABELS_MAX, ImageLabel, add_label, covers, merge_labels, parse_time
 
 HOUR_AGO_S, NOW_S = 1_798_200_000, 1_798_203_600
 LOCAL = datetime.fromtimestamp(HOUR_AGO_S)
@@ -37,3 +37,12 @@ def test_label_never_displaces_another():
     labels = [ImageLabel("", "a", at, at) for at in range(100, 3000, 100)]
     assert reduce(merge_labels, labels, []) == labels[::-1]
     assert len(labels) > LABELS_MAX
+
+
+def test_simultaneous_sightings_that_were_joined_still_cover_both_names():
+    sightings = [ImageLabel(camera="door", name=name, time=3600.0 * hour) for hour in range(1, 9) for name in "ab"]
+    labels = []
+    for label in *sightings, ImageLabel(camera="door", name="a", time=1e6):
+        labels = add_label(labels, label)
+    assert all(covers(labels, sighting) for sighting in sightings)
+    assert not covers(sightings[:1], sightings[1])
