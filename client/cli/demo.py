@@ -93,7 +93,9 @@ async def _run_demo(images: Mapping[str, bytes], encoder: str, *, keep_serving: 
     """Start the nodes, request every image from each node, print the results and return the exit status."""
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # Otherwise the nodes would be orphaned.
+    for number in signal.SIGTERM, signal.SIGHUP:  # Otherwise the nodes and their directories would be left behind.
+        if signal.getsignal(number) is not signal.SIG_IGN:  # As under nohup.
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     async with contextlib.AsyncExitStack() as stack:
         echo(f"Starting {len(NAMES)} nodes with {encoder} ...", flush=True)
         urls = await stack.enter_async_context(_run_nodes(encoder))
