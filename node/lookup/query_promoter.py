@@ -35,7 +35,7 @@ class QueryPromoter:
         if not found.payload.is_query or found.converted_from is not None:
             return found
         started, payload = self._now(), await offload_if_large(found.payload.nbytes, found.payload.to_searchable)
-        if self._fill_gate.admits(payload.key, payload.fidelity, self._order.clock):
+        if self._fill_gate.admits(payload.key, payload, self._order.clock):
             self._writer.store(payload, started, is_new=True)
             if scope is not LookupScope.LOCAL:
                 await self._replicator.replicate_in_background([payload], started, PUT_TIMEOUT_S)

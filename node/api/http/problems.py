@@ -32,6 +32,7 @@ from ....protocol.fences import FenceExpired
 from ....protocol.http import DELEGATE_HEADER, PROBLEM_TYPE
 from ....protocol.problems import ProblemCode, get_general_code
 from ...lookup.query import RequestTimeout
+from ...lookup.results import InexactPut
 from ...peers.inconclusive import RETRY_S, InconclusiveMiss
 from ...validity.versions.errors import AmbiguousEncoder, DimensionMismatch, StaleVersion, UnknownEncoder
 from ...writes.errors import NotSaved, WriteTooSlow
@@ -58,6 +59,7 @@ _PROBLEM_BY_ERROR: dict[type[Exception], tuple[int, ProblemCode]] = {
     AmbiguousEncoder: (400, ProblemCode.AMBIGUOUS_ENCODER),
     NotSearchable: (400, ProblemCode.NOT_SEARCHABLE),
     InvalidValue: (400, ProblemCode.INVALID_REQUEST),
+    InexactPut: (400, ProblemCode.INVALID_REQUEST),
     UnknownEncoder: (404, ProblemCode.UNKNOWN_ENCODER),
     StaleVersion: (409, ProblemCode.STALE_VERSION),
     DimensionMismatch: (409, ProblemCode.DIMENSION_MISMATCH),

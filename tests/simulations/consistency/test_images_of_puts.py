@@ -1,12 +1,16 @@
 """Images whose keys were put, on devices whose encoder is faster than their network."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from unittest.mock import AsyncMock
 
+import numpy as np
 import pytest
-from edgecache.node.lookup.results import LookupOptions
+from edgecache.node.lookup.results import InexactPut, LookupOptions
 from edgecache.node.peers.deadline import Deadline
+from edgecache.protocol import payload as payloads
 from edgecache.protocol.features import Source
+from edgecache.protocol.listing import is_put_lost
 from edgecache.simulations.consistency.fleet import Fleet
 from edgecache.simulations.consistency.numbered import (
     NumberedEncoder,
@@ -98,3 +102,20 @@ async def test_delete_wins_over_an_image_that_waits_for_a_put():
         await node.writes.delete([KEY.packed])
         await uploading
         assert KEY.packed not in node.store
+
+
+@pytest.mark.parametrize("scale", [1, 2])
+@in_virtual_time
+async def test_exact_image_replaces_a_quantized_put_only_with_the_same_values(scale):
+    features = np.random.default_rng(0).standard_normal((1, 4), np.float32)
+    encoder = NumberedEncoder(MODEL, ENCODE_S)
+    encoder.encode = AsyncMock(return_value=features)
+    fleet = Fleet(1, encoder=lambda _: encoder, pack=lambda _: pack_exactly)
+    async with fleet.cluster as cluster:
+        node = cluster.nodes[0]
+        put = (await node.writes.put(payloads.encode(scale * features, KEY, codec=payloads.Codec.INT8))).payload
+        with nullcontext() if scale == 1 else pytest.raises(InexactPut, match="that were put"):
+            assert np.array_equal((await upload(node, min_fidelity=1.0)).payload.array(), features)
+        stored = node.store.peek(KEY.packed)
+        assert np.array_equal(stored.array(), features if scale == 1 else put.array())
+        assert not is_put_lost(put, stored)
