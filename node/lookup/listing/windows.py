@@ -85,8 +85,8 @@ class _Changes:
 
 @dataclass(slots=True)
 class _Window:
-    subject: bytes | tuple[bytes, ...]
-    """An encoder digest, or else digest prefixes, for which one window serves all encoders."""
+    subject: tuple[bytes, ...]
+    """Encoder digests, or else digest prefixes, for which one window serves all encoders."""
     start: int
     scan: asyncio.Task[SortedDigests]
     changes: _Changes
@@ -138,7 +138,7 @@ class KeyWindows:
 
     def _open(self, request: ListEntries) -> _Window | None:
         """Return the window that contains the requested start, or None if there is no room for another."""
-        listing, subject = request.listing, request.prefixes or request.encoder
+        listing, subject = request.listing, request.prefixes or _encoders_of(request)
         window = self._windows.get(listing)
         if window is None and len(self._windows) >= WINDOWS_MAX:
             # Dropping an unread window could keep every listing from making progress.
@@ -197,9 +197,10 @@ class KeyWindows:
         await self._tasks.close()
 
 
-def _encoders_of(request: ListEntries) -> tuple[bytes, bytes]:
-    """Return the digests of the requested encoder and of its labels."""
-    return request.encoder, label_encoder(request.encoder).digest
+def _encoders_of(request: ListEntries) -> tuple[bytes, ...]:
+    """Return the digests of the requested encoder and of its labels. A filter needs only the labels."""
+    labels = label_encoder(request.encoder).digest
+    return (request.encoder, labels) if request.where is None else (labels,)
 
 
 async def _collect(batches: Iterable[list[bytes]], start: int, stop: int) -> SortedDigests:
