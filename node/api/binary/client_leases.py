@@ -76,7 +76,7 @@ class ClientLeases:
         keys = [digest + encoder.digest for digest in request.digests]
         if request.release:
             for key in keys:
-                if self._holders.release(key, client):
+                if self._holders.release(self._now(), key, client):
                     self._abandon(key)
             return PeerResponse(messages.ClientClaimed([]))
         compute_s = request.compute_ms / 1000
@@ -167,7 +167,7 @@ class ClientLeases:
         timeout_s = max(deadline - started, 0.0) + CLAIM_TIMEOUT_MIN_S
         self._keep(await self._leases.wait_for_payload(owner, key, timeout_s, on_unresponsive), started)
         if holder is not None:
-            self._holders.release(key, holder)
+            self._holders.release(self._now(), key, holder)
 
     def _keep(self, payload: Payload | None, started: float) -> bool:
         """Store an owner's `payload` for the client's next lookup, and return whether that lookup should hit."""

@@ -6,6 +6,7 @@ Members that disagree on who is available can both hold the lock, so an update m
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -41,6 +42,8 @@ class HeldLease:
     now: Callable[[], float]
     was_delayed: bool
     """Whether an earlier holder or an owner may have hung, and may still complete an update when it resumes."""
+    free_since: float = math.inf
+    """Every earlier holder had finished by this time, so a read that began later has seen their updates."""
 
     @property
     def has_expired(self) -> bool:
@@ -54,6 +57,12 @@ class UpdateLock:
         self._leases = leases
         self._selector = selector
         self._now = now
+        self._releases: dict[bytes, asyncio.Task[None]] = {}  # By lease. Each ends within `RELEASE_TIMEOUT_S`.
+
+    def is_remote(self, key: bytes) -> bool:
+        """Return whether `hold` would have to ask another member."""
+        selector = self._selector
+        return bool(selector.peers.peer_ids()) and self._choose_owner(lock_name(key), set()) != selector.me
 
     @asynccontextmanager
     async def hold(self, key: bytes) -> AsyncIterator[HeldLease]:
@@ -62,13 +71,23 @@ class UpdateLock:
         Raises `InconclusiveMiss` if other members hold the lock for `WAIT_S_MAX`.
         """
         name = lock_name(key)
+        if (release := self._releases.get(name)) is not None:  # It could otherwise end the new lease.
+            await asyncio.wait([release])
         lease = await self._acquire(name)
         renewal = spawn(self._renew(name, lease))
         try:
             yield lease
         finally:
             renewal.cancel()
-            await self._leases.give_back(lease.owner, name)  # A later release could end this node's next lease.
+            self._release(lease.owner, name)
+
+    def _release(self, owner: NodeId, name: bytes) -> None:
+        """End a lease without making the caller wait for its owner."""
+        if owner == self._selector.me:
+            self._leases.release(name, owner)
+            return
+        self._releases[name] = spawn(self._leases.give_back(owner, name))
+        self._releases[name].add_done_callback(lambda _: self._releases.pop(name))
 
     async def _acquire(self, name: bytes) -> HeldLease:
         started = self._now()
@@ -80,7 +99,8 @@ class UpdateLock:
             if lease is None:
                 silent.add(owner)
             elif isinstance(lease, LeaseGrant) and lease.lease_s:  # A full table grants a lease of 0 s.
-                return HeldLease(owner, sent_at + lease.lease_s, self._now, sent_at - started >= DELAY_S)
+                free_since = math.inf if silent else self._now() - lease.idle_s  # A silent owner may have a holder.
+                return HeldLease(owner, sent_at + lease.lease_s, self._now, sent_at - started >= DELAY_S, free_since)
             else:
                 await asyncio.sleep(interval_s)
                 interval_s = min(2 * interval_s, POLL_INTERVAL_MAX_S)

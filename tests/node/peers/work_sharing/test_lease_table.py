@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 from edgecache.node.peers.peers import LeaseBusy, LeaseGrant
 from edgecache.node.peers.work_sharing import lease_table as limits
-from edgecache.node.peers.work_sharing.lease_table import LEASE_FACTOR, LEASE_S_MAX, LEASE_S_MIN, LeaseTable
+from edgecache.node.peers.work_sharing.lease_table import (
+    IDLE_S_MAX,
+    LEASE_FACTOR,
+    LEASE_S_MAX,
+    LEASE_S_MIN,
+    LeaseTable,
+    lock_name,
+)
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -54,9 +61,9 @@ def test_revoke_all_affects_only_that_holder() -> None:
 def test_only_holder_can_release_lease() -> None:
     leases = LeaseTable()
     leases.claim(0.0, KEY, "a", 0.1)
-    assert not leases.release(KEY, "b")
-    assert leases.release(KEY, "a")
-    assert not leases.release(KEY, "a")
+    assert not leases.release(0, KEY, "b")
+    assert leases.release(0, KEY, "a")
+    assert not leases.release(0, KEY, "a")
     assert isinstance(leases.claim(0.0, KEY, "b", 0.1), LeaseGrant)
 
 
@@ -120,3 +127,11 @@ def test_at_most_one_node_has_a_lease_at_any_time(steps: list[tuple[str, str, st
                 del model[key]
         else:
             now += 0.05
+
+
+def test_lock_is_idle_since_its_release_but_not_since_its_expiry():
+    leases, lock = LeaseTable(), lock_name(KEY)
+    assert leases.claim(0, lock, "a", 1).idle_s == IDLE_S_MAX
+    leases.release(1, lock, "a")
+    assert leases.claim(3, lock, "b", 1).idle_s == 2
+    assert leases.claim(100, lock, "a", 1).idle_s == 0

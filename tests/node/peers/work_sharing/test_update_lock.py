@@ -12,6 +12,7 @@ from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.links import label_encoder
 from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.machines.links import parse_link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.simulations.searches import ENCODER, payload
@@ -47,6 +48,7 @@ class Site:
         monkeypatch.setattr(target, method, stalled)
         task = self.label(device, name)
         await is_stalled.wait()
+        await asyncio.sleep(0.01)  # A claim runs beside the read.
         return task, may_resume
 
     async def assert_labels(self, *names):
@@ -58,8 +60,8 @@ class Site:
 
 
 @asynccontextmanager
-async def start_site(earlier):
-    async with (fleet := Fleet(4)).cluster as cluster:
+async def start_site(earlier, **options):
+    async with (fleet := Fleet(4, **options)).cluster as cluster:
         await asyncio.sleep(5)
         for encoder in ENCODER, label_encoder(ENCODER.digest):
             await cluster.nodes[0].encoders.announce(encoder)
@@ -118,6 +120,17 @@ async def test_holder_that_resumes_after_its_lease_has_expired_adds_to_the_newer
         await site.assert_labels(*earlier, "hung", "waiting")
 
 
+@pytest.mark.parametrize("rank", [1, 2, 3])
+@in_virtual_time
+async def test_device_that_is_cut_off_during_its_claim_adds_to_a_first_label_that_it_has_missed(rank):
+    async with start_site([]) as site:
+        with site.fleet.paused(site.order[rank]):
+            labels = site.label(site.order[rank], "cut off"), site.label(site.order[0], "first")
+            await asyncio.sleep(3)
+        assert all(await asyncio.gather(*labels))
+        await site.assert_labels("cut off", "first")
+
+
 @in_virtual_time
 async def test_killed_holder_delays_the_others_only_until_its_lease_expires(monkeypatch):
     async with start_site(["earlier"]) as site:
@@ -152,3 +165,49 @@ async def test_update_that_loses_to_another_holder_starts_again(monkeypatch):
         monkeypatch.setattr(UpdateLock, "hold", grant_to_all)
         assert all(await asyncio.gather(*map(site.label, range(3), "abc")))
         await site.assert_labels("earlier", *"abc")
+
+
+@in_virtual_time
+async def test_label_that_arrives_during_a_claim_remains(monkeypatch):
+    async with start_site([]) as site:
+        owner, *others = site.order
+        ring = site.nodes[0].peer_selector.rings.ring()
+        late = next(device for device in others if site.nodes[device].id not in ring.replicas_of(RECORD))
+        claiming, may_resume = await site.stall(late, "late", "leases", "acquire", monkeypatch)
+        await asyncio.sleep(0.1)  # Its read finds no record.
+        assert await site.label(owner, "first")
+        may_resume.set()
+        assert await claiming
+        await site.assert_labels("first", "late")
+
+
+@in_virtual_time
+async def test_first_label_takes_two_round_trips_although_another_member_grants_the_lease():
+    link = parse_link("lan:delay_ms=10")
+    async with start_site([], link=lambda index: link) as site:
+        owner, device, *_ = (site.nodes[index] for index in site.order)
+        now = asyncio.get_running_loop().time
+        started = now()
+        await device.peers.has(owner.id, [RECORD], 1)
+        round_trip_s = now() - started
+        started = now()
+        assert await device.labels.add(site.features, ImageLabel(camera="door", time=1.0))
+        assert now() - started < 2.5 * round_trip_s
+        await asyncio.sleep(round_trip_s)
+        assert not owner.leases.is_leased(lock_name(RECORD))
+
+
+@in_virtual_time
+async def test_slow_release_delays_no_caller_and_ends_no_later_lease(monkeypatch):
+    async with start_site([]) as site:
+        owner, holder, *_ = site.order
+        first, may_release = await site.stall(holder, "first", "leases", "give_back", monkeypatch)
+        assert await first
+        second = asyncio.ensure_future(site.stall(holder, "second", "writes", "put", monkeypatch))
+        await asyncio.sleep(0.1)
+        may_release.set()
+        writing, may_write = await second
+        await asyncio.sleep(0.1)
+        assert site.nodes[owner].leases.is_leased(lock_name(RECORD))
+        may_write.set()
+        assert await writing
