@@ -34,6 +34,7 @@ class SlidingWindow:
         """The number of responses received so far."""
         self._bytes_max = IN_FLIGHT_BYTES_MAX
         self._in_flight: dict[asyncio.Future[Any], int] = {}
+        self._aside: dict[asyncio.Future[Any], None] = {}
         self._finished = asyncio.Event()
 
     def adapt(self, images: int, nbytes: int = IN_FLIGHT_BYTES_MAX, timeout_share: float = 0.0) -> None:
@@ -57,6 +58,13 @@ class SlidingWindow:
         future.add_done_callback(self._finish)
         return future
 
+    def step_aside(self) -> None:
+        """Give the place of the current call to another, because it no longer needs an encoder."""
+        call = asyncio.current_task()
+        if call is not None and self._in_flight.pop(call, None) is not None:
+            self._aside[call] = None
+            self._finished.set()
+
     async def wait(self) -> None:
         """Wait for the next call to complete. Returns immediately if none is in flight."""
         if self._in_flight:
@@ -65,9 +73,10 @@ class SlidingWindow:
 
     async def cancel(self) -> None:
         """Cancel the calls in flight, and wait until they have ended."""
-        for future in self._in_flight:
+        calls = [*self._in_flight, *self._aside]
+        for future in calls:
             future.cancel()
-        await asyncio.gather(*self._in_flight, return_exceptions=True)
+        await asyncio.gather(*calls, return_exceptions=True)
 
     async def map(
         self,
@@ -94,7 +103,8 @@ class SlidingWindow:
             await self.cancel()
 
     def _finish(self, future: asyncio.Future[Any]) -> None:
-        del self._in_flight[future]
+        self._in_flight.pop(future, None)
+        self._aside.pop(future, None)
         self._finished.set()
         if not future.cancelled():
             future.exception()  # A job stops at its first error, and asyncio would log the others.

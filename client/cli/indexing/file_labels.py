@@ -8,15 +8,19 @@ import socket
 import sys
 import time
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
+from ....common.tasks import start_call
+from ....compat import aio
 from ....protocol.errors import EdgeCacheError, InvalidValue
 from ....protocol.features import Features, Source
 from ....protocol.keys import EncoderIdentity, FeatureKey, format_digest
-from ....protocol.labels import LABELS_MAX, URI_CHARS_MAX, create_label
+from ....protocol.labels import BATCH_LABELS_MAX, LABELS_MAX, URI_CHARS_MAX, create_label
 from ....protocol.problems import ProblemCode
 from ...arguments import get_encoder_arguments
 from ...client import get_core
@@ -28,6 +32,9 @@ from ..support.formatting import warn
 from ..support.windows_paths import quote_windows_path
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from ....common.concurrency_window import SlidingWindow
     from ....protocol.labels import ImageLabel
     from ...client import Client
     from ...listing import Listing
@@ -36,6 +43,8 @@ if TYPE_CHECKING:
 LABELS_PER_PAGE = 32
 # The listing ends with the page that reaches this, and other labels are sent. The hashes take about 50 MB.
 KNOWN_LABELS_MAX = 500_000
+# A folder's label waits this long for others. The next files are encoded meanwhile.
+GATHER_S = 0.025
 
 
 def file_uri(path: str) -> str:
@@ -53,6 +62,55 @@ def quote_path(path: str) -> str:
     return quote(os.fsencode(os.path.abspath(path)))  # pathlib would take a tenth of a rescan's time.
 
 
+@dataclass(slots=True)
+class _Batch:
+    labels: list[tuple[bytes, ImageLabel]] = field(default_factory=list)
+    is_full: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class LabelBatcher:
+    """Sends the labels that are ready at about the same time in one request."""
+
+    def __init__(self, cache: Client, retry: RetryPolicy) -> None:
+        self._cache = cache
+        self._retry = retry
+        self._open: dict[EncoderIdentity, tuple[_Batch, asyncio.Task[Sequence[bool]]]] = {}
+        self._is_refused = False
+
+    async def try_send(self, key: FeatureKey, label: ImageLabel) -> bool:
+        """Return whether a batch has stored `label`. If not, send it alone, which also explains a failure.
+
+        Canceling one caller cancels its whole batch.
+        """
+        if self._is_refused:
+            return False
+        if key.encoder not in self._open:
+            batch = _Batch()
+            self._open[key.encoder] = batch, start_call(self._send(key.encoder, batch))
+        batch, sending = self._open[key.encoder]
+        index = len(batch.labels)
+        batch.labels.append((key.digest, label))
+        if len(batch.labels) == BATCH_LABELS_MAX:
+            del self._open[key.encoder]
+            batch.is_full.set()
+        return (await sending)[index]
+
+    async def _send(self, encoder: EncoderIdentity, batch: _Batch) -> Sequence[bool]:
+        with suppress(TimeoutError):
+            async with aio.timeout(GATHER_S):
+                await batch.is_full.wait()
+        if not batch.is_full.is_set():
+            del self._open[encoder]
+        try:
+            return await self._retry.run(partial(get_core(self._cache).send_labels, encoder, batch.labels))
+        except Refused as refusal:
+            # A node of 0.12.0 lacks the route, and long paths may exceed the limit of a node or its proxy.
+            if refusal.code is not ProblemCode.UNKNOWN_PATH and refusal.status != 413:
+                raise
+            self._is_refused = True
+            return [False] * len(batch.labels)
+
+
 class Labeler:
     """Labels images with their files' names and times, and finds the files that the cluster has already indexed.
 
@@ -64,6 +122,7 @@ class Labeler:
     def __init__(self, cache: Client, retry: RetryPolicy) -> None:
         self._cache = cache
         self._retry = retry
+        self._batcher = LabelBatcher(cache, retry)
         self._device = claim_device_id()
         self._listing: Listing | None = None
         self._encoder: EncoderIdentity | None = None  # The one that is being listed.
@@ -98,9 +157,17 @@ class Labeler:
         return create_label(path, "", choose_label_time(path, captured), time.time(), uri, self._device)
 
     async def label(
-        self, image: Features | FeatureKey | bytes, path: str, captured: datetime | None, *, is_last_try: bool = True
+        self,
+        image: Features | FeatureKey | bytes,
+        path: str,
+        captured: datetime | None,
+        *,
+        is_last_try: bool = True,
+        window: SlidingWindow | None = None,
     ) -> bool:
         """Label `image` with its file. If it has no room for another label, return False, and warn on the last try.
+
+        A call in the `window` of a bulk job gives up its place there, and its label travels in a batch.
 
         Raises `Unreadable`, which affects only this file, on any other failure.
         """
@@ -113,6 +180,10 @@ class Labeler:
             ):
                 return True
             key = image.key if isinstance(image, Features) else image
+            if window is not None and isinstance(key, FeatureKey):
+                window.step_aside()
+                if await self._batcher.try_send(key, label):
+                    return True
             await self._retry.run(lambda: get_core(self._cache).send_label(key, label))
         except (InvalidValue, Refused) as error:
             if not isinstance(error, Refused) or error.code is not ProblemCode.TOO_MANY_LABELS:

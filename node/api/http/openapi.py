@@ -119,6 +119,13 @@ def document() -> _Json:
                     {"204": {"description": "No such label remains"}}, (404, 409, 504),
                 ),
             },
+            "/v1/features:batchLabel": {
+                "post": _operation(
+                    "addManyLabels", "Add a label to each of several images",
+                    _ok_json("A status for each label", _ref(api.LabelStatuses)), (413, 415, 429, 504),
+                    body={"application/json": {"schema": _ref(api.NewLabels)}},
+                ),
+            },
             "/v1/similar": {
                 "get": _operation(
                     "searchByText", "Find the images that best match a text",
@@ -477,15 +484,15 @@ _REF_TEMPLATE = "#/components/schemas/{name}"
 _BODIES = (
     api.ClusterInfo, api.Digests, api.Embeddings, api.Inputs, api.Invalidation, api.InvalidationResult,
     api.NewLabel, api.OpenAiError, api.Problem, api.Readiness, api.ReusedFrames, api.Similar, api.Stats, api.Stored,
-    api.StoredBatch, api.Locations, api.Deletions, api.OriginReport,
+    api.StoredBatch, api.Locations, api.Deletions, api.OriginReport, api.NewLabels, api.LabelStatuses,
     EntryPage, ImportResult,
 )  # fmt: skip
 
 _WRITES = ("putFeatures", "encodeImage", "deleteFeatures")
-_FENCED = ("putManyFeatures", "deleteManyFeatures", *_WRITES, "addLabel", "removeLabels", "invalidate", "importEntries")
+_LABELS = ("addLabel", "addManyLabels", "removeLabels")
+_FENCED = ("putManyFeatures", "deleteManyFeatures", *_WRITES, *_LABELS, "invalidate", "importEntries")
 _WITHOUT_NAMESPACE = (
-    "findSimilar", "searchByText", "searchByImage", "addLabel", "removeLabels", "putManyFeatures",
-    "listEntries", "importEntries",
+    "findSimilar", "searchByText", "searchByImage", *_LABELS, "putManyFeatures", "listEntries", "importEntries",
 )  # fmt: skip
 _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 

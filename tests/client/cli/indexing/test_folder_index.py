@@ -16,6 +16,7 @@ from edgecache.client.cli.support import fit_check
 from edgecache.client.core import ClientCore
 from edgecache.client.listing import Listing
 from edgecache.protocol.keys import digest_of
+from edgecache.protocol.problems import ProblemCode
 
 FILES = ["photos/a.jpg", "photos/b.jpg", "photos/trip/c.jpg", "photos/trip/d 100%é.png"]
 
@@ -177,11 +178,13 @@ async def test_prune_reports_a_member_that_did_not_respond(run, names, node, clu
 @pytest.fixture
 def sent(monkeypatch):
     """The names of the labels that are sent. Files go one at a time, and the first fetches the listing."""
-    names, label = [], ClientCore.send_label
+    names, send = [], ClientCore.send_labels
     for limit in "IN_FLIGHT_MIN", "IN_FLIGHT_MAX":
         monkeypatch.setattr(f"edgecache.common.concurrency_window.{limit}", 1)
     monkeypatch.setattr(file_labels, "LABELS_PER_PAGE", 1)
-    monkeypatch.setattr(ClientCore, "send_label", lambda *args: names.append(args[2].name) or label(*args))
+    monkeypatch.setattr(
+        ClientCore, "send_labels", lambda *args: names.extend(label.name for _, label in args[2]) or send(*args)
+    )
     return names
 
 
@@ -290,3 +293,24 @@ async def test_put_names_the_copy_that_it_could_not_label_and_succeeds(run, name
     (missing,) = {f"copies/{number}.jpg" for number in range(17)} - labeled
     assert (status, errors.count("not labeled")) == (0, 1)
     assert f"{missing}: cached, but not labeled" in errors
+
+
+@pytest.mark.parametrize("refusal", [None, Refused(404, "", code=ProblemCode.UNKNOWN_PATH), Refused(413, "")])
+async def test_folder_sends_its_labels_in_batches_unless_the_node_refuses_those(refusal, run, names, monkeypatch):
+    added = [f"more/{number}.jpg" for number in range(20)]
+    for path in added:
+        write(path)
+    sizes, send_labels = [], ClientCore.send_labels
+
+    async def count_labels(core, encoder, labels):
+        sizes.append(len(labels))
+        if refusal is not None:
+            raise refusal
+        return await send_labels(core, encoder, labels)
+
+    monkeypatch.setattr(ClientCore, "send_labels", count_labels)
+    monkeypatch.setattr(file_labels, "BATCH_LABELS_MAX", 10)  # More than the window has places.
+    monkeypatch.setattr(file_labels, "GATHER_S", 60 if refusal is None else 0.01)
+    assert (await run("put", "--label", "more"))[0] == 0
+    assert await names() == sorted(FILES + added)
+    assert refusal or sizes == [10, 10]
