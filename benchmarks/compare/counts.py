@@ -16,6 +16,7 @@ MEMORY = "peak MB of memory"
 SLOW = "reads over 3 s"
 SLOWEST = "slowest read in seconds"
 BATCHES = "seconds of batches"
+SYNCS = "syncs"
 VISIBLE_CHANGE = 0.25  # A job must be large enough to show such a change in its main counts.
 
 
@@ -48,6 +49,7 @@ RULES: dict[str, Noise | None] = {
     "hits": Noise(10, 0.05),
     "MB sent": Noise(3, 0.1),  # `retraining` sent 25.8 and 27.8 MB in two runs of 0.9.0.
     "MB written": Noise(2, 0.1),
+    SYNCS: Noise(5, 0.1),
     "bucket requests": Noise(10, 0.1),
     "missing replicas": Noise(2),
     "missing in the bucket": Noise(),

@@ -25,10 +25,11 @@ from edgecache.protocol.function_encoders import is_calls_version
 from benchmarks.support.servers import retain_freed_memory
 from tests.system.nodes import photo
 
-from .counts import FAILED, MEMORY, TIERS, WRONG
+from .counts import FAILED, MEMORY, SYNCS, TIERS, WRONG
 from .model import ENCODE_S, NAME, TOKENS, Fast, Model, Retrained, Shape, digest_of, features_of, make_digests, spec_of
 from .rollout import rollout
 from .site import Device, Site
+from .slow_card import slow_card
 from .weak_link import weak_link
 
 SMALL = Device("small", memory_mib=12, disk_mib=48)
@@ -314,6 +315,7 @@ JOBS = {
     "small-epochs": Job(small_epochs, ("hits",)),
     "set-option": Job(set_option, ("encodes",), since="0.8.0"),
     "new-devices": Job(new_devices, (MEMORY, "hits")),
+    "slow-card": Job(slow_card, (SYNCS,)),
     "replayed-log": Job(replayed_log, ("encodes", "hits", "MB sent")),
     # Slow reads are no main count, because there should be none.
     "weak-link": Job(weak_link, ("hits: peer", "MB sent"), limits_links=True),

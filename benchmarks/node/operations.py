@@ -24,6 +24,7 @@ from benchmarks.support.servers import wait_for_shared_memory
 DIM, BATCH, ROUNDS = 768, 32, 22  # The first round warms up.
 CALLS = {1: 128, 196: 32}  # Per round, by the number of tokens.
 MODEL_S = 0.005
+LABEL = {"camera": "door", "time": 1e9}
 _TITLE = "CPU time of client and servers per call, in µs, and edgecache's speedup"
 _HEADINGS = ("Operation", "Features", "edgecache", "redis-py", "diskcache", "Against redis-py", "Against diskcache")
 
@@ -37,6 +38,7 @@ class Store:
     has: Callable[[str], Any]
     put: Callable[[str, np.ndarray], Any]
     put_many: Callable[[dict[str, np.ndarray]], Any]
+    label: Callable[[str], Any]
     processes: Sequence[servers.Server] = ()
     client: SyncClient | None = None
 
@@ -90,6 +92,8 @@ def _local_rows(stores: list[Store], tokens: int) -> Iterator[Sequence[str]]:
         yield _measure("Miss", tokens, stores, lambda store, key: store.get(key), absent)
         yield _measure("`has`, present", tokens, stores, lambda store, key: store.has(key), keys)
         yield _measure("`has`, absent", tokens, stores, lambda store, key: store.has(key), absent)
+        yield _measure("Label", tokens, stores, lambda store, key: store.label(key), keys)
+        assert sum(1 for _ in stores[0].client.entries(camera=LABEL["camera"])) == len(keys)
 
 
 def _http_row(node: servers.Server, ours: Store, rivals: list[Store], tokens: int = 196) -> Sequence[str]:
@@ -200,6 +204,7 @@ def _connect(*nodes: servers.Server) -> Iterator[Store]:
             client.has,
             client.put,
             client.put_many,
+            partial(client.label, **LABEL),
             nodes,
             client,
         )
@@ -229,6 +234,7 @@ def _rivals(folder: str) -> Iterator[list[Store]]:
                 client.exists,
                 lambda key, array: client.set(key, array.tobytes()),
                 lambda items: client.mset({key: array.tobytes() for key, array in items.items()}),
+                lambda key: client.hset(f"labels:{key}", mapping=LABEL),
                 [server],
             ),
             Store(
@@ -237,6 +243,7 @@ def _rivals(folder: str) -> Iterator[list[Store]]:
                 files.__contains__,
                 lambda key, array: files.set(key, array.tobytes()),
                 put_in_transaction,
+                lambda key: files.set(f"labels:{key}", LABEL),
             ),
         ]
 
