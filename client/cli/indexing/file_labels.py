@@ -126,6 +126,7 @@ class Labeler:
         self._device = claim_device_id()
         self._listing: Listing | None = None
         self._encoder: EncoderIdentity | None = None  # The one that is being listed.
+        self._has_listed = False
         self._is_listing_done = False
         self._listing_lock = asyncio.Lock()
         self._avoidable_requests = 0  # Those that the listing saved or might have saved, less the cost of its pages.
@@ -173,12 +174,13 @@ class Labeler:
         """
         try:
             label = self._create_label(path, captured)
-            if (
-                isinstance(image, Features)
-                and image.source is not Source.ENCODER
-                and await self._is_stored(image.key, label)
-            ):
-                return True
+            if isinstance(image, Features) and image.source is not Source.ENCODER:
+                if await self._is_stored(image.key, label):
+                    return True
+                # Until a page has arrived, this may be a rescan. A batch would come late, when a small memory has
+                # dropped the features that it has just read from the disk.
+                if not self._has_listed:
+                    window = None
             key = image.key if isinstance(image, Features) else image
             if window is not None and isinstance(key, FeatureKey):
                 window.step_aside()
@@ -217,6 +219,7 @@ class Labeler:
         return wanted in self._known
 
     async def _fetch_page(self, listing: Listing, encoder: EncoderIdentity) -> None:
+        self._has_listed = True
         page = None
         with suppress(EdgeCacheError):  # The labels are then sent, which reports any lasting problem.
             page = await listing.fetch_page()

@@ -178,10 +178,11 @@ async def test_prune_reports_a_member_that_did_not_respond(run, names, node, clu
 @pytest.fixture
 def sent(monkeypatch):
     """The names of the labels that are sent. Files go one at a time, and the first fetches the listing."""
-    names, send = [], ClientCore.send_labels
+    names, label, send = [], ClientCore.send_label, ClientCore.send_labels
     for limit in "IN_FLIGHT_MIN", "IN_FLIGHT_MAX":
         monkeypatch.setattr(f"edgecache.common.concurrency_window.{limit}", 1)
     monkeypatch.setattr(file_labels, "LABELS_PER_PAGE", 1)
+    monkeypatch.setattr(ClientCore, "send_label", lambda *args: names.append(args[2].name) or label(*args))
     monkeypatch.setattr(
         ClientCore, "send_labels", lambda *args: names.extend(label.name for _, label in args[2]) or send(*args)
     )
