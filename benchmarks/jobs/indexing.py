@@ -40,6 +40,18 @@ PRESET = PRESETS["dinov2-small"]
 SPEC = f"{PRESET.name}?output=pooled"
 LOOPBACK = ("--no-mdns", "--peer-listen", "127.0.0.1:0")
 ROUNDS = 9  # On an idle virtual machine, the speedup of a single round differs from the median by up to 17%.
+# `put` prints tenths of a second, which would put the ratio of a round off by up to 7%. This adds the exact time.
+EXACT_CLIENT = f"""
+import sys
+from edgecache.client.cli.indexing.job_summary import JobSummary
+
+def print_totals(summary, elapsed_s, print_rounded=JobSummary.print_totals):
+    print_rounded(summary, elapsed_s)
+    print("exactly", elapsed_s, file=sys.stderr)
+
+JobSummary.print_totals = print_totals
+{CLIENT}
+"""
 
 
 def export_model():
@@ -128,9 +140,9 @@ class Installation:
 
     def index(self, folder):
         """Return the wall time that `put` reports, which excludes its startup."""
-        command = [sys.executable, "-c", CLIENT, "put", "--url", self._node.url, folder]
+        command = [sys.executable, "-c", EXACT_CLIENT, "put", "--url", self._node.url, folder]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
-        summary = re.search(r" in ([\d.]+) s: [\d,]+ encoded, 0 already cached", done.stderr)
+        summary = re.search(r" encoded, 0 already cached\nexactly (\S+)", done.stderr)
         assert summary, done.stderr
         return float(summary[1])
 
@@ -182,7 +194,7 @@ def measure(usual_python, count=None, rounds=ROUNDS) -> cpu_tables.Column:
         for kind in KINDS:
             files = count or kind.files
             times_s = time_indexing(contenders, kind, files, rounds)
-            cells = {name: f"{1000 * median(values) / files:,.0f} ms" for name, values in times_s.items()}
+            cells = {name: f"{1000 * median(values) / files:,.1f} ms" for name, values in times_s.items()}
             figures[f"**{kind.name}, edgecache**"] = cells["edgecache"]
             for name in scripts:
                 speedup = describe_speedup(times_s["edgecache"], times_s[name])

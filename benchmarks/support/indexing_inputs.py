@@ -48,6 +48,10 @@ def save_screenshot(photo, path):
     screen.save(path, "PNG")
 
 
+def save_png(photo, path):
+    enlarge(photo, (2016, 1512), 3).save(path, "PNG")
+
+
 def save_frame(photo, path):
     enlarge(photo, (1920, 1080), 3).save(path, "JPEG", quality=85)
 
@@ -64,6 +68,7 @@ KINDS = (
     Kind("12-megapixel JPEGs", ".jpg", 40, save_jpeg),
     Kind("12-megapixel HEICs", ".heic", 6, save_heic),
     Kind("2880 × 1800 PNG screenshots", ".png", 18, save_screenshot),
+    Kind("3-megapixel PNG photographs", ".png", 12, save_png),
     Kind("1080p JPEG frames", ".jpg", 40, save_frame),
 )
 
