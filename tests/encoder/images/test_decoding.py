@@ -359,3 +359,13 @@ def test_one_transparent_pixel_in_an_opaque_image_is_composited() -> None:
     assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)
     rgba[-1, -1, 3], colors[-1, -1] = 0, 255
     assert np.array_equal(pixels_of(saved(Image.fromarray(rgba), "PNG")), colors)
+
+
+@pytest.mark.parametrize("alpha", [255, 254, 127])
+def test_one_translucent_pixel_is_composited_and_an_opaque_image_keeps_its_colors(alpha: int) -> None:
+    pixels = np.full((40, 50, 4), (0, 100, 200, 255), np.uint8)
+    pixels[-1, -1, 3] = alpha
+    decoded = pixels_of(saved(Image.fromarray(pixels)))
+    assert decoded.shape == (40, 50, 3)
+    assert decoded[0, 0].tolist() == [0, 100, 200]
+    assert decoded[-1, -1, 0] == 255 - alpha

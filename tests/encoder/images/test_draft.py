@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import pytest
 from edgecache.encoder.images import draft
-from edgecache.encoder.images.decoding import decode_image
-from edgecache.protocol.errors import ImageTooLarge
+from edgecache.encoder.images.decoding import decode_as_stored, decode_image
+from edgecache.encoder.images.preprocessing import Preprocessing, count_needed_rows, preprocess_image
+from edgecache.protocol.errors import ImageTooLarge, UndecodableImage
 from PIL import Image
 
 from .helpers import noise, saved
@@ -59,3 +62,62 @@ def test_multiscan_jpeg_memory_is_limited() -> None:
     interleaved, separate = b"\xff\xda\0\x0c\x03", b"\xff\xda\0\x08\x01"
     assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + interleaved + bytes(9)) == 0
     assert draft._estimate_coefficient_bytes(b"\xff\xd8" + frame + separate + bytes(9)) == 2 * 200 * 100 * 3 // 2
+
+
+def crop_of(resample: int = 3) -> Preprocessing:
+    return Preprocessing(height=16, width=16, shorter_side=24, resample=resample, mean=(0, 0, 0), std=(1, 1, 1))
+
+
+def decode_needed_rows(file: bytes, preprocessing: Preprocessing):
+    return decode_as_stored(file, preprocessing.side_min, count_rows=partial(count_needed_rows, preprocessing))
+
+
+def check_same_input(file: bytes, preprocessing: Preprocessing) -> Image.Image:
+    """Check that skipping rows leaves the model's input as it is, and return the decoded image."""
+    image, transpose = decode_needed_rows(file, preprocessing)
+    expected = preprocess_image(decode_image(file, preprocessing.side_min), preprocessing)
+    assert np.array_equal(preprocess_image(image, preprocessing, transpose), expected)
+    return image
+
+
+def has_last_row(image: Image.Image) -> bool:
+    return bool(np.asarray(image)[-1].any())
+
+
+@pytest.mark.parametrize("size", [(131, 203), (304, 400), (160, 400)])
+@pytest.mark.parametrize("options", [{"subsampling": 0}, {"subsampling": 2}, {"restart_marker_blocks": 3}])
+def test_rows_below_the_crop_are_skipped_without_changing_the_input(size, options) -> None:
+    source = Image.fromarray(noise(size[1], size[0]))
+    for orientation in range(1, 9):
+        exif = Image.Exif()
+        exif[0x0112] = orientation
+        file = saved(source, "JPEG", exif=exif, **options)
+        assert not has_last_row(check_same_input(file, crop_of(Image.Resampling.BILINEAR)))
+        check_same_input(file, crop_of(Image.Resampling.BICUBIC))
+        check_same_input(file, crop_of(Image.Resampling.LANCZOS))
+
+
+TALL = Image.fromarray(noise(400, 64))
+
+
+def test_progressive_jpeg_is_decoded_in_full() -> None:
+    assert has_last_row(check_same_input(saved(TALL, "JPEG", progressive=True), crop_of()))
+
+
+@pytest.mark.parametrize("is_progressive", [False, True])
+def test_jpeg_that_lacks_only_its_end_marker_is_decoded_in_full(is_progressive) -> None:
+    assert has_last_row(check_same_input(saved(TALL, "JPEG", progressive=is_progressive)[:-2], crop_of()))
+
+
+@pytest.mark.parametrize("is_progressive", [False, True])
+@pytest.mark.parametrize("kept", [0.3, 0.95])
+def test_truncated_jpeg_is_refused_even_if_it_has_the_needed_rows(is_progressive, kept) -> None:
+    file = saved(TALL, "JPEG", progressive=is_progressive, comment=b"\xff\xd9")  # As in a thumbnail.
+    with pytest.raises(UndecodableImage):
+        decode_needed_rows(file[: int(kept * len(file))], crop_of())
+
+
+def test_jpeg_with_a_fatal_marker_is_refused() -> None:
+    file = saved(TALL, "JPEG")
+    with pytest.raises(UndecodableImage):
+        decode_needed_rows(file[:-900] + b"\xff\xc0\0\2" + file[-900:], crop_of())
