@@ -43,7 +43,10 @@ ROUNDS = 9  # On an idle virtual machine, the speedup of a single round differs 
 # `put` prints tenths of a second, which would put the ratio of a round off by up to 7%. This adds the exact time.
 EXACT_CLIENT = f"""
 import sys
-from edgecache.client.cli.indexing.job_summary import JobSummary
+from edgecache.common.startup import guard_imports
+
+with guard_imports():
+    from edgecache.client.cli.indexing.job_summary import JobSummary
 
 def print_totals(summary, elapsed_s, print_rounded=JobSummary.print_totals):
     print_rounded(summary, elapsed_s)
