@@ -119,9 +119,17 @@ def test_waits_stay_within_latency_budget(encode_s: float, ahead: int) -> None:
     expected_s = model.encode_s(ahead)
     assert expected_s is not None
     before_s = model.fetch_wait_s(ahead)
-    after_s = model.replication_wait_s(ahead)
+    after_s = model.replication_wait_s(["a"], ahead)
     assert before_s <= min(FETCH_WAIT_FRACTION * expected_s, PEER_WAIT_MAX_S) * (1 + 1e-9)
     assert after_s <= min(REPLICATION_WAIT_FRACTION * expected_s, PEER_WAIT_MAX_S) * (1 + 1e-9)
+
+
+def test_response_waits_only_if_some_replica_can_confirm_in_time() -> None:
+    model = costs(0.026)
+    model.record_response(0.0, "wired", 0.0005, 0)
+    model.record_response(0.0, "wifi", 0.006, 0)
+    assert model.replication_wait_s(["wifi"], 0) == 0
+    assert model.replication_wait_s(["wifi", "wired"], 0) == pytest.approx(REPLICATION_WAIT_FRACTION * 0.026)
 
 
 def test_fetch_wait_is_based_on_fast_encodes() -> None:
