@@ -8,7 +8,7 @@ from edgecache.encoder.worker import idle_trimmer
 def test_trims_once_after_the_last_request(monkeypatch):
     trims = threading.Semaphore(0)
     monkeypatch.setattr(idle_trimmer, "IDLE_S", 0)
-    monkeypatch.setattr(idle_trimmer, "mallopt", lambda *_: None)
+    monkeypatch.setattr(idle_trimmer, "reuse_large_blocks", lambda: None)
     monkeypatch.setattr(idle_trimmer, "release_free_memory", trims.release)
     trimmer = idle_trimmer.IdleTrimmer()
     with trimmer.working():
