@@ -3,10 +3,12 @@
 import asyncio
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
 from edgecache.common import system
+from edgecache.common.lane_handover import hand_over_with
 from edgecache.common.transfer_progress import TransferProgress
 from edgecache.encoder.worker import process, worker
 from edgecache.encoder.worker.worker import EncoderWorker
@@ -19,7 +21,7 @@ from tests.cluster import wait_until
 ENCODER = """
 import os, pathlib, time
 import numpy as np
-from edgecache.encoder.allotment import limit_threads, raise_if_canceled, report_progress
+from edgecache.encoder.allotment import count_down_layers, limit_threads, raise_if_canceled, report_progress
 from edgecache.protocol.noted_arrays import ANY_TOKENS, attach_note
 from edgecache.protocol.errors import UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity
@@ -34,7 +36,9 @@ class Encoder:
         (image,) = images
         action, name = image.decode().split()
         note(f"{name}.started")
-        while action in ("hold", "deaf") and not os.path.exists(f"{name}.released"):
+        if action == "finish":
+            count_down_layers(2)()
+        while action in ("hold", "deaf", "finish") and not os.path.exists(f"{name}.released"):
             if action == "hold":
                 raise_if_canceled()
             time.sleep(0.002)
@@ -120,6 +124,21 @@ async def test_images_beyond_the_threads_or_the_byte_limit_stay_queued(encoder, 
     await asyncio.gather(*held)
     await encoder.encode(b"pass last")
     assert not has_started("queued")
+
+
+async def test_next_image_reaches_the_worker_before_its_lane_is_free(encoder, monkeypatch):
+    neighbor, handed_over = await hold(encoder, "neighbor"), asyncio.Event()
+    with hand_over_with(handed_over.set):
+        finishing = await hold(encoder, "finishing", "finish")
+    await handed_over.wait()
+    sends = Mock(side_effect=process.WorkerProcess.send)
+    monkeypatch.setattr(process.WorkerProcess, "send", lambda *arguments: sends(*arguments))
+    later = [asyncio.create_task(encoder.encode(image)) for image in (b"pass next", b"pass third")]
+    await asyncio.sleep(0)
+    assert (sends.call_count, has_started("next")) == (1, False)
+    release("finishing")
+    release("neighbor")
+    assert [result[0, 0] for result in await asyncio.gather(neighbor, finishing, *later)] == [8, 9, 4, 5]
 
 
 async def test_abandoned_image_frees_its_lane_and_spares_its_neighbor(encoder):

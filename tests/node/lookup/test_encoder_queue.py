@@ -5,6 +5,7 @@ import math
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from edgecache.common.lane_handover import get_handover
 from edgecache.node.lookup import encoder_queue
 from edgecache.node.lookup.encoder_queue import ROUND_SAMPLES_TTL_S, EncoderQueue
 from edgecache.node.lookup.tickets import INTERACTIVE, Abandoned, Callers, Ticket
@@ -35,6 +36,25 @@ async def test_interactive_images_go_first_and_bulk_senders_take_turns():
     device = Device()
     await asyncio.gather(*device.send("aaaabbXY"))
     assert device.order == "aXYababa"
+
+
+@in_virtual_time
+async def test_next_image_by_priority_enters_when_the_encoder_hands_its_lane_over():
+    now, entered = asyncio.get_running_loop().time, {}
+    began = now()
+
+    async def encode(image):
+        entered[image.decode()] = round(now() - began, 3)
+        await asyncio.sleep(0.9)
+        if (hand_over := get_handover()) is not None:
+            hand_over()
+        await asyncio.sleep(0.1)
+
+    device = Device()
+    device.queue = EncoderQueue(Mock(encode=encode, lanes=1, is_finishing=False), CostModel(), now, Mock())
+    await asyncio.gather(*device.send("abcX"))
+    assert entered == {"a": 0, "X": 1, "b": 1.9, "c": 2.8}  # No image waited when the first one entered.
+    assert device.queue.depth == 0
 
 
 @in_virtual_time
