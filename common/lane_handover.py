@@ -1,4 +1,4 @@
-"""Lets an encoder tell its queue that an image is almost finished, so that the next one arrives before the lane is idle.
+"""Lets an encoder tell its queue that an image is almost finished, so that the next one arrives in time.
 
 The callback travels in the request's context, as `transfer_progress.py` does, because several objects wrap the encoder.
 """
