@@ -17,7 +17,7 @@ int main(int argc, char **argv) {
     list_candidates(candidates);
     while (!best->is_supported) best++;
     Pool *pool = pool_create(1);
-    if (!strcmp(argv[1], "attend")) return !best->kernel->attend(pool, &(Attention){n[0], n[1], n[3], n[2], values}, out);
+    if (!strcmp(argv[1], "attend")) return !best->kernel->attend(pool, &(Attention){n[0], n[1], n[1], n[3], n[2], values}, out);
     Linear layer = {.precision = n[0], .is_residual = n[4], .is_full_range = n[5], .outputs = n[6]};
     point_at_arrays(&layer, n[2], packed);
     return !best->kernel->linear(pool, &(Input){n[1], n[2], n[3], values, coefficients}, &layer, out);
