@@ -8,7 +8,7 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
 
 def mallopt(parameter: int, value: int) -> bool:
     """Set a parameter of the allocator, and return whether it was accepted."""
-    with suppress(OSError, AttributeError):
+    with suppress(OSError, AttributeError, TypeError):  # On Windows, `CDLL` takes only a name.
         return bool(ctypes.CDLL(None).mallopt(parameter, value))
     return False
 
