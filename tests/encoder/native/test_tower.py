@@ -76,6 +76,17 @@ def test_pass_stops_at_the_next_layer_without_affecting_later_ones(tower, monkey
     assert np.array_equal(tower(pixels), expected)
 
 
+@pytest.mark.parametrize(("kept_tokens", "remaining"), [(None, 1), (1, 4)])
+def test_slow_pass_asks_for_the_next_image_before_its_last_full_layer(tower, monkeypatch, kept_tokens, remaining):
+    monkeypatch.setattr("edgecache.encoder.allotment.HANDOVER_S", 0)
+    events = []
+    monkeypatch.setattr(tower.kernel, "linear", lambda *_: events.append("layer"))
+    monkeypatch.setattr(tower.kernel, "attend", lambda *_: None)
+    with use_allotment(Allotment(on_finishing=lambda: events.append("finishing"))):
+        tower(noise(0, 1, 3, *SIZE), kept_tokens)
+    assert events[events.index("finishing") + 1 :] == ["layer"] * remaining
+
+
 def test_passes_side_by_side_have_the_same_bits(tower):
     def encode(seed):
         with use_allotment(Allotment(threads=1 + seed % 2)):
