@@ -423,3 +423,12 @@ async def test_refused_input_is_not_counted_and_an_unknown_short_digest_is_one_m
     assert (await client.get("/v1/features/deadbeef")).status == 404
     assert (await client.post("/v1/embeddings", json={"input": "sha256:deadbeef"})).status == 404
     assert (node.stats.requests, node.stats.misses) == (2, 2)
+
+
+async def test_name_that_has_hit_follows_its_next_version(client: Client, node: LocalNode) -> None:
+    await client.put(URL, data=npy(ARRAY), params={"encoder": "mine", "version": "1"})
+    for _ in range(2):
+        assert (await client.get(URL, params={"encoder": "mine"})).headers["EdgeCache-Encoder"] == "mine@1"
+    node.versions.table.make_current("mine", "2")
+    await client.put(URL, data=npy(-ARRAY), params={"encoder": "mine", "version": "2"})
+    assert (await client.get(URL, params={"encoder": "mine"})).headers["EdgeCache-Encoder"] == "mine@2"
