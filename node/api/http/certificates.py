@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NoReturn
 from ....common.bounded_dict import BoundedDict
 from ....common.users import find_user
 from ....protocol.errors import InvalidValue
-from .access_guard import allowed_hosts
+from .host_check import allowed_hosts
 
 if TYPE_CHECKING:
     from ....common.network.cluster_key import ClusterKey
