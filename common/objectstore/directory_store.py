@@ -227,13 +227,13 @@ class DirectoryStore:
         return folders
 
 
-# Creates the files of a directory store without any permission for other users, and explains a denied access.
-#
-# obstore's own writes take their modes from the umask alone, which belongs to the whole process. Here, the umask, a
-# setgid directory and a default ACL still decide what the group may do. Nothing calls `chmod`, which some shares
-# refuse.
 def create_file(path: Path) -> BinaryIO:
-    """Open a new file for writing. Raises `FileExistsError` if `path` exists."""
+    """Open a new file for writing, with no permission for other users. Raises `FileExistsError` if `path` exists.
+
+    obstore's own writes take their modes from the umask alone, which belongs to the whole process. Here, the umask, a
+    setgid directory and a default ACL still decide what the group may do. Nothing calls `chmod`, which some shares
+    refuse.
+    """
     return open(path, "xb", opener=partial(os.open, mode=GROUP_MODE))
 
 
