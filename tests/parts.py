@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 SLOW_PATHS = (
+    "tests/benchmarks",
     "tests/simulations",
     "tests/system",
     # The tools for tuning a model
-    "tests/encoder/experimental",
     "tests/encoder/shortcuts",
     "tests/encoder/test_runtimes.py",
     "tests/encoder/test_weights.py",

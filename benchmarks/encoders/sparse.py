@@ -15,10 +15,10 @@ import warnings
 from collections.abc import Callable
 
 import torch
-from edgecache.encoder.experimental.masks import block_mask, two_of_four_mask
 from edgecache.encoder.shortcuts.weight_compression import magnitude_mask
 from torch import Tensor
 
+from benchmarks.encoders.experimental.masks import block_mask, two_of_four_mask
 from benchmarks.support.report import Table
 
 TOKENS, IN, OUT = 257, 384, 1536

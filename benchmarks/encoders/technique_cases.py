@@ -7,9 +7,6 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 
 import torch
-from edgecache.encoder.experimental import head_scores, int4, masks, rms_norm, sensitivity
-from edgecache.encoder.experimental.gates import GatedVit, find_redundant_blocks, train_gates
-from edgecache.encoder.experimental.sampling import MixedResolutionVit
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.runtimes.torch_graph import TorchGraph
@@ -24,6 +21,10 @@ from edgecache.encoder.workbench import candidates
 from edgecache.encoder.workbench.distill import Distiller, Recipe, create_student
 from edgecache.encoder.workbench.workload import Workload
 from torch import Tensor
+
+from benchmarks.encoders.experimental import head_scores, int4, masks, rms_norm, sensitivity
+from benchmarks.encoders.experimental.gates import GatedVit, find_redundant_blocks, train_gates
+from benchmarks.encoders.experimental.sampling import MixedResolutionVit
 
 Change = Callable[[VisionTransformer, Tensor], VisionTransformer]
 """Transforms a model, given pixels to fit on."""

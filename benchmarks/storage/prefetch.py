@@ -18,9 +18,10 @@ from statistics import fmean, stdev
 from edgecache.node.eviction.policies import POLICIES
 from edgecache.node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
 from edgecache.simulations.policies import policies
-from edgecache.simulations.policies.prefetching import PrefetchResult, run
 from edgecache.simulations.policies.traces import Trace
 from edgecache.simulations.workloads.edge_vision import CameraRequest, EdgeVision
+
+from benchmarks.storage.prefetch_model import PrefetchResult, run
 
 WITHOUT_PREFETCH = ("lru", "s3-fifo", "lru-2", "adaptive-lru-k", "predictive-lru-k")
 WITH_PREFETCH = ("lru", "predictive-lru-k")

@@ -6,9 +6,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from edgecache.encoder.experimental import head_scores, int4, masks
-from edgecache.encoder.experimental.rms_norm import RmsNorm, convert_to_rms_norm
-from edgecache.encoder.experimental.sensitivity import measure_sensitivity, select_float_blocks
 from edgecache.encoder.models.vit import Attention, Block, VisionTransformer, VitShape
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.shortcuts import structured_pruning, weight_compression
@@ -17,6 +14,9 @@ from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import Tensor, nn
 
+from benchmarks.encoders.experimental import head_scores, int4, masks
+from benchmarks.encoders.experimental.rms_norm import RmsNorm, convert_to_rms_norm
+from benchmarks.encoders.experimental.sensitivity import measure_sensitivity, select_float_blocks
 from tests.encoder.small_vit import DIM
 
 PLAIN = VitShape(stem=(), dim=24, depth=2, heads=4, class_tokens=1, registers=1, classes=0)

@@ -6,9 +6,8 @@ from copy import deepcopy
 
 import torch
 import torch.nn.functional as F
+from edgecache.encoder.models.vit import Block, LayerScale, VisionTransformer
 from torch import Tensor, nn
-
-from ..models.vit import Block, LayerScale, VisionTransformer
 
 
 class RmsNorm(nn.Module):

@@ -12,9 +12,9 @@ from edgecache.protocol.features import Source
 from edgecache.protocol.payload import Payload
 from edgecache.simulations.cluster import Cluster, ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
-from edgecache.simulations.policies.prefetching import run
 from edgecache.simulations.workloads.edge_vision import EdgeVision
 
+from benchmarks.storage.prefetch_model import run
 from tests.fakes import FakeTier
 
 TOUR = [b"view %d" % view for view in range(30)]

@@ -7,9 +7,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from edgecache.encoder.experimental.sampling import SCORES, Array, MixedResolutionVit, Patch, split_quadtree
 from edgecache.encoder.models.vit import VisionTransformer, VitShape
 from edgecache.protocol.errors import InvalidValue
+
+from benchmarks.encoders.experimental.sampling import SCORES, Array, MixedResolutionVit, Patch, split_quadtree
 
 PLAIN = VitShape(stem=(), dim=24, depth=2, heads=3, classes=0, class_tokens=1, registers=2)
 SHAPES = [PLAIN, replace(PLAIN, class_tokens=0, registers=0, stem=(4, 6, 8))]

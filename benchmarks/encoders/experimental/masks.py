@@ -6,9 +6,8 @@ from collections.abc import Callable
 from copy import deepcopy
 
 import torch
+from edgecache.encoder.shortcuts.weight_compression import iter_linear_layers, magnitude_mask
 from torch import Tensor, nn
-
-from ..shortcuts.weight_compression import iter_linear_layers, magnitude_mask
 
 
 def two_of_four_mask(weight: Tensor) -> Tensor:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import torch
+from edgecache.encoder.models.vit import Attention
+from edgecache.encoder.shortcuts.structured_pruning import compute_head_outputs
 from torch import Tensor
-
-from ..models.vit import Attention
-from ..shortcuts.structured_pruning import compute_head_outputs
 
 
 def score_heads_by_entropy(attention: Attention, tokens: Tensor) -> Tensor:

@@ -6,9 +6,8 @@ from collections.abc import Collection
 from copy import deepcopy
 
 import torch
+from edgecache.encoder.models.vit import VisionTransformer
 from torch import Tensor, nn
-
-from ..models.vit import VisionTransformer
 
 
 @torch.inference_mode()

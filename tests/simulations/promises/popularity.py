@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import random
 
-from ..consistency.fleet import Fleet
-from ..consistency.numbered import numbered_key
-from ..machines import virtual_time
-from ..world import InvariantViolation
-from .site import ENTRY_BYTES, MODEL, payload_for
+from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.consistency.numbered import numbered_key
+from edgecache.simulations.machines import virtual_time
+from edgecache.simulations.promises.site import ENTRY_BYTES, MODEL, payload_for
+from edgecache.simulations.world import InvariantViolation
 
 DEVICES = 4
 DISK_ENTRIES = 100

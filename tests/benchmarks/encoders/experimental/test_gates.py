@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import torch
 import torch.nn.functional as F
-from edgecache.encoder.experimental.gates import GatedVit, find_redundant_blocks, train_gates
 from edgecache.encoder.models.vit import VisionTransformer
 from edgecache.encoder.runtimes import Array
 from edgecache.encoder.shortcuts.reduced import ReducedVit
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from torch import nn
+
+from benchmarks.encoders.experimental.gates import GatedVit, find_redundant_blocks, train_gates
 
 
 def gates_of(gated: GatedVit) -> list[nn.Linear]:

@@ -18,11 +18,10 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import torch.nn.functional as F
+from edgecache.encoder.models.vit import VisionTransformer
+from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
 from torch import Tensor, nn
-
-from ...protocol.errors import InvalidValue
-from ..models.vit import VisionTransformer
 
 Array = NDArray[np.float32]
 Score = Callable[[Array], float]

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from ...node.eviction.policy import EvictionHints, EvictionPolicy
-from ...node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
-from ..workloads.edge_vision import HOUR_S, HOURS_PER_DAY, CameraRequest
+from edgecache.node.eviction.policy import EvictionHints, EvictionPolicy
+from edgecache.node.lookup.prefetch.forecasts import Forecast, PrefetchPlanner
+from edgecache.simulations.workloads.edge_vision import HOUR_S, HOURS_PER_DAY, CameraRequest
 
 
 class PrefetchResult(NamedTuple):

@@ -13,9 +13,8 @@ from collections.abc import Sequence
 
 import torch
 import torch.nn.functional as F
+from edgecache.encoder.models.vit import VisionTransformer
 from torch import Tensor, nn
-
-from ..models.vit import VisionTransformer
 
 OPEN_THRESHOLD = 0.5
 _START_LOGIT = 2.0  # Gates start open, and training decides which to close.

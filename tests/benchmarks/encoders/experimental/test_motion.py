@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from edgecache.encoder.experimental.motion import PATCH, warp_features
 from edgecache.protocol.errors import InvalidValue
+
+from benchmarks.encoders.experimental.motion import PATCH, warp_features
 
 RNG = np.random.default_rng(1)
 BEFORE = RNG.random((10 * PATCH, 12 * PATCH), dtype=np.float32)

@@ -13,9 +13,8 @@ from itertools import product
 from typing import NamedTuple
 
 import numpy as np
+from edgecache.protocol.errors import InvalidValue
 from numpy.typing import NDArray
-
-from ...protocol.errors import InvalidValue
 
 PATCH = 8
 """The patch size in pixels of the frames passed to `warp_features`."""
