@@ -61,7 +61,7 @@ class PinningSender:
         if default.kept is None:
             return await self._send_weights(named.with_version(None), encoder, parse)
         result = await self._send(named, parse)
-        _check_origin(request.identify(result), encoder)
+        _check_encoder(request.identify(result), encoder)
         return result
 
     async def _send_named(self, request: HttpRequest, parse: Callable[[HttpResponse], _T]) -> _T:
@@ -96,7 +96,7 @@ class PinningSender:
                 raise
             return await self._send(request, parse)
         if request.identify is not None:
-            _check_origin(request.identify(result), encoder)
+            _check_encoder(request.identify(result), encoder)
         return result
 
     async def _check_is_known(self, encoder: EncoderName) -> None:
@@ -114,8 +114,8 @@ class PinningSender:
             raise CannotStandIn(_explain_unknown(encoder))
 
 
-def _check_origin(origin: EncoderName | None, expected: EncoderName) -> None:
-    if origin is not None and origin.is_model and not origin.matches(expected):
+def _check_encoder(actual: EncoderName | None, expected: EncoderName) -> None:
+    if actual is not None and actual.is_model and not actual.matches(expected):
         raise CorruptPayload(f"the response is not from {expected}")
 
 

@@ -36,7 +36,7 @@ class GraphFile(msgspec.Struct, frozen=True):
     sha256: str
 
 
-class Origin(msgspec.Struct, frozen=True):
+class Baseline(msgspec.Struct, frozen=True):
     """The baseline encoder from which a profile was derived."""
 
     spec: str
@@ -49,7 +49,7 @@ class Profile(msgspec.Struct, frozen=True):
     """The schema of a profile's TOML file."""
 
     format: int
-    encoder: Origin
+    encoder: Baseline
     shape: tuple[int, int]
     preprocessing: Preprocessing
     options: Options
@@ -63,12 +63,13 @@ class Profile(msgspec.Struct, frozen=True):
     @property
     def description(self) -> Description:
         """The identity and feature shape of the optimized encoder on this device."""
-        origin, digest = self.encoder, self.content_digest
+        baseline, digest = self.encoder, self.content_digest
         if self.options.is_exact and self.lossless == digest.hex():
-            return Description(EncoderIdentity(origin.name, origin.version, decode_hex(origin.fingerprint)), self.shape)
+            identity = EncoderIdentity(baseline.name, baseline.version, decode_hex(baseline.fingerprint))
+            return Description(identity, self.shape)
         if self.per_cpu or (self.options.depends_on_cpu and self._was_tuned_on_another_cpu):
             digest = sha256(digest + describe_arithmetic().encode()).digest()
-        return Description(EncoderIdentity(origin.name, f"{origin.version}+{digest.hex()[:8]}", digest), self.shape)
+        return Description(EncoderIdentity(baseline.name, f"{baseline.version}+{digest.hex()[:8]}", digest), self.shape)
 
     @property
     def _was_tuned_on_another_cpu(self) -> bool:

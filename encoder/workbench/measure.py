@@ -26,7 +26,7 @@ from ..runtimes.processor import get_processor_name
 from ..shortcuts import profile as profiles
 from ..shortcuts.build import BuildResult
 from ..shortcuts.fidelity import TokenFidelity
-from ..shortcuts.profile import Origin, Profile
+from ..shortcuts.profile import Baseline, Profile
 from ..shortcuts.towers import Tower
 from ..worker.worker import EncoderWorker
 from .probe import fit_linear_probe
@@ -189,16 +189,16 @@ def describe_conditions(encoder: TorchEncoder, images: int, *, threads: int, bat
     }
 
 
-def make_origin(spec: str, encoder: TorchEncoder) -> Origin:
+def describe_baseline(spec: str, encoder: TorchEncoder) -> Baseline:
     """Return the record that identifies `encoder` as a profile's baseline."""
     identity = encoder.identity
-    return Origin(spec, identity.name, identity.version, identity.fingerprint.hex())
+    return Baseline(spec, identity.name, identity.version, identity.fingerprint.hex())
 
 
 def make_profile(spec: str, encoder: TorchEncoder, built: BuildResult, measured: dict[str, Any]) -> Profile:
     """Return the profile for an optimized build of `encoder`, including its measurements."""
-    origin = make_origin(spec, encoder)
-    return Profile(profiles.FORMAT, origin, encoder.shape, encoder.preprocessing, built.options, measured=measured)
+    baseline = describe_baseline(spec, encoder)
+    return Profile(profiles.FORMAT, baseline, encoder.shape, encoder.preprocessing, built.options, measured=measured)
 
 
 async def measure_in_worker(

@@ -35,7 +35,7 @@ _FIGURE_RANGES = {"mbit": (0.1, 100_000), "delay_ms": (0.01, 500), "loss": (0, 0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Link:
-    """The characteristics of one type of access link. `source` cites the origin of the figures."""
+    """The characteristics of one type of access link. `source` says where the figures come from."""
 
     name: str
     delay_s: float

@@ -207,8 +207,8 @@ def _print_lines(results: similarity.Similar, names: dict[str, list[str]], *, sh
             format_label(label) if shows_file_times or not label.uri else describe_name(label)
             for label in result.labels
         ]
-        origins = dict.fromkeys([*_omit_labeled(names.get(result.digest, []), texts), *texts])
-        echo("  ".join([f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(escape_controls, origins)]))
+        captions = dict.fromkeys([*_omit_labeled(names.get(result.digest, []), texts), *texts])
+        echo("  ".join([f"{result.cosine:.2f}", f"sha256:{result.digest}", *map(escape_controls, captions)]))
 
 
 def _omit_labeled(paths: Sequence[str], label_texts: Collection[str]) -> list[str]:

@@ -19,9 +19,9 @@ import msgspec
 from ....common import system
 from ....common.files import load_small_file, replace_small_file
 from ....common.hardware import (
-    DirectoryOrigin,
+    CreationPlace,
     HardwareFingerprint,
-    detect_origin,
+    detect_creation_place,
     explain_new_id,
     read_hardware_fingerprint,
 )
@@ -99,8 +99,8 @@ def _select_own(devices: list[_Device], marks: HardwareFingerprint, inode: int) 
     # may have one serial number, and then only their addresses tell them apart.
     newest_first = devices[::-1]
     for device in sorted(newest_first, key=lambda device: not device.marks.shares_card(marks)):
-        origin = detect_origin(device.marks, marks)
-        is_recreated_container = origin is DirectoryOrigin.UNSURE and device.inode == inode
-        if origin is DirectoryOrigin.HERE or is_recreated_container:
+        place = detect_creation_place(device.marks, marks)
+        is_recreated_container = place is CreationPlace.UNSURE and device.inode == inode
+        if place is CreationPlace.HERE or is_recreated_container:
             return device
     return None

@@ -69,8 +69,8 @@ def name_tier(source: str) -> str:
 def features_to_row(features: Features, name: str, ms: float | None = None, output: str | None = None) -> Row:
     """Describe `features` for a terminal, with the latency and the file that they were written to, if given."""
     tokens, dim = features.array.shape
-    origin = "encoded on" if str(features.source) == "encoder" else f"from {name_tier(str(features.source))}"
-    parts = [f"{tokens}×{dim} {features.codec}  {origin} {features.node}"]
+    source = "encoded on" if str(features.source) == "encoder" else f"from {name_tier(str(features.source))}"
+    parts = [f"{tokens}×{dim} {features.codec}  {source} {features.node}"]
     if features.converted_from is not None:
         parts.append(f"converted from {features.converted_from}")
     if features.entries and not features.key.encoder.name.startswith(CACHED_PREFIXES):  # Theirs is bookkeeping.

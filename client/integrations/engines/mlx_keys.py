@@ -98,7 +98,7 @@ def _describe_code(code: Any) -> object:
     while hasattr(code, "_edgecache_original") and code.__globals__.get("__package__") == __package__:
         code = vars(code)["_edgecache_original"]
     # `functools.wraps` copies `__module__`, but not the globals.
-    origin = getattr(code, "__globals__", {}).get("__name__") or getattr(code, "__module__", None)
-    if str(origin).partition(".")[0] not in _KNOWN_PACKAGES or not hasattr(code, "__qualname__"):
-        raise Unhashable(f"the vision tower runs code from {origin}")
-    return origin, code.__qualname__
+    home = getattr(code, "__globals__", {}).get("__name__") or getattr(code, "__module__", None)
+    if str(home).partition(".")[0] not in _KNOWN_PACKAGES or not hasattr(code, "__qualname__"):
+        raise Unhashable(f"the vision tower runs code from {home}")
+    return home, code.__qualname__

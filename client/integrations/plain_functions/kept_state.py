@@ -33,7 +33,7 @@ class KeptState(NamedTuple):
     """They are not used like a memo, as in `previous[camera] = frame` or `ids[name] = len(ids)`."""
     written: frozenset[str]
     """The function assigns them or their items in any way."""
-    filled: frozenset[str]
+    populated: frozenset[str]
     """The function adds items to them. `ANY_PLACE` is among them if it does so through a local variable."""
 
 
@@ -47,7 +47,7 @@ def find_kept_state(code: CodeType) -> KeptState:
     containers: set[str] = set()
     evicted: set[str] = set()
     written: set[str] = set()
-    filled: set[str] = set()
+    populated: set[str] = set()
     carried: set[str] = set()  # From the earlier parts of a conditional expression, or of an unpacked value.
     may_be_skipped_until = 0
     for statement in list_statements(code):
@@ -55,7 +55,7 @@ def find_kept_state(code: CodeType) -> KeptState:
         used = carried | _list_sources(statement, sources)
         containers.update(_list_surveyed(statement))
         evicted.update(_list_owners(statement, _EVICTIONS))
-        filled.update(_list_owners(statement, _INSERTIONS))
+        populated.update(_list_owners(statement, _INSERTIONS))
         if last.op in (Op.STORE_GLOBAL, Op.STORE_LOCAL, Op.STORE_ATTRIBUTE):
             written.add(f".{last.argument}" if last.op is Op.STORE_ATTRIBUTE else last.argument)
         if last.op is Op.STORE_LOCAL and last.argument not in code.co_freevars:
@@ -68,7 +68,7 @@ def find_kept_state(code: CodeType) -> KeptState:
             assigned.add(f".{last.argument}")
         elif last.op is Op.STORE_ITEM and (start := find_target(statement)) is not None:
             written.add(_name_place(statement, start))
-            filled.add(_name_place(statement, start) if statement[start].op in VARIABLES else ANY_PLACE)
+            populated.add(_name_place(statement, start) if statement[start].op in VARIABLES else ANY_PLACE)
             key = statement[find_operand(statement, len(statement) - 1) :]
             is_memo = last.offset < may_be_skipped_until and used <= _list_sources(key, sources)
             if statement[start].op in VARIABLES and (is_augmented(statement) or (used and not is_memo)):
@@ -83,9 +83,9 @@ def find_kept_state(code: CodeType) -> KeptState:
         )
         carried = used if is_unfinished else set()
     containers -= evicted  # A bounded memo checks its own size.
-    if not filled.isdisjoint((*code.co_varnames, *code.co_cellvars)):
-        filled.add(ANY_PLACE)
-    return KeptState(frozenset(assigned), frozenset(containers), frozenset(written), frozenset(filled))
+    if not populated.isdisjoint((*code.co_varnames, *code.co_cellvars)):
+        populated.add(ANY_PLACE)
+    return KeptState(frozenset(assigned), frozenset(containers), frozenset(written), frozenset(populated))
 
 
 def _list_sources(statement: Statement, sources: dict[str, set[str]]) -> set[str]:

@@ -15,7 +15,7 @@ from ...call_keys.bytecode import CACHE_ENTRIES_MAX, package_of
 from .access_paths import AccessPaths
 
 PREDICTOR: Final = ".predictor"
-"""ultralytics fills this attribute, with a copy of the model, in the first call from any function."""
+"""ultralytics populates this attribute, with a copy of the model, in the first call from any function."""
 
 # What a call overwrites before it reads it, or only reports, by the module or the package of a class.
 _SCRATCH: Final = {

@@ -56,7 +56,7 @@ Statement = Sequence[Instruction]
 
 _STORES: Final = (Op.STORE_GLOBAL, Op.STORE_LOCAL, Op.STORE_ATTRIBUTE, Op.STORE_ITEM)
 _ENDS: Final = (*_STORES, Op.DISCARD, Op.BRANCH, Op.JUMP, Op.EXIT)
-_FILLERS: Final = frozenset(
+_POPULATORS: Final = frozenset(
     {"COPY_FREE_VARS", "EXTENDED_ARG", "MAKE_CELL", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME", "TO_BOOL"}
 )
 _OPS: Final = {
@@ -132,7 +132,7 @@ def _normalize(code: CodeType) -> Iterator[Instruction]:
     for each in dis.get_instructions(code):
         name, argument = each.opname, each.argval
         effect = pending_effect + dis.stack_effect(each.opcode, each.arg, jump=False)
-        if name in _FILLERS:
+        if name in _POPULATORS:
             pending_effect = effect
             continue
         pending_effect = 0

@@ -153,13 +153,13 @@ class UploadBacklog:
 
     def _pack_chunk(self, number: int) -> bytes:
         """Return the records of a chunk, including those whose uploads are in flight."""
-        fills = [fill for origin, fill in self._taken if origin == number]
+        fills = [fill for chunk, fill in self._taken if chunk == number]
         if number == _FRESH:
             fills += (fill for _, fill in chain(self._fresh, self._delegated))
         return b"".join(_RECORD.pack(*fill) for fill in fills) + self._chunks.get(number, b"")
 
     def _release(self, fill: WaitingFill) -> None:
-        number = next(origin for origin, taken in self._taken if taken == fill)
+        number = next(chunk for chunk, taken in self._taken if taken == fill)
         self._taken.remove((number, fill))
         self._changed.add(number)
 

@@ -17,7 +17,7 @@ from edgecache.encoder.runtimes import Array, Runtime, processor
 from edgecache.encoder.shortcuts import profile as profiles
 from edgecache.encoder.shortcuts.build import build
 from edgecache.encoder.shortcuts.options import Options, Precision
-from edgecache.encoder.shortcuts.profile import Origin, Profile
+from edgecache.encoder.shortcuts.profile import Baseline, Profile
 from edgecache.encoder.shortcuts.shortcuts import Shortcuts
 from edgecache.encoder.spec import TINY_PREPROCESSING
 from edgecache.encoder.worker.worker import EncoderWorker
@@ -27,7 +27,7 @@ from PIL import Image
 from tests.encoder.small_vit import DIM, make_small_vit
 
 BASELINE = tiny.load()
-ORIGIN = Origin("edgecache/tiny", "edgecache/tiny", "1", BASELINE.identity.fingerprint.hex())
+ORIGIN = Baseline("edgecache/tiny", "edgecache/tiny", "1", BASELINE.identity.fingerprint.hex())
 EXIT_OPTIONS = Options(
     Runtime.ONNX, Precision.INT8, Shortcuts(merge=4, is_bridged=True), exits=(1,), exit_sureness=(0.1234567890123,)
 )

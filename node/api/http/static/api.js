@@ -74,7 +74,7 @@ function parseEncoder(choice) {
   return {encoder, version: version.join("@")};
 }
 
-/** Sends a request for features, and returns them as an .npy file with their shape and origin. */
+/** Sends a request for features, and returns them as an .npy file with their shape and source. */
 async function requestFeatures(path, choice, options) {
   const started = performance.now();
   const response = await request(path, parseEncoder(choice), options);

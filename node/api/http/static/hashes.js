@@ -61,9 +61,9 @@ async function findHolders(digits, encoders) {
   return encoders.filter((_, index) => checks[index]);
 }
 
-function describeOrigin({source, node}) {
-  const origin = {encoder: `Miss, encoded on ${node}`, peer: `Hit from peer ${node}`, cloud: "Hit from the cloud"}[source];
-  return [dot(source), element("strong", origin ?? `Hit from ${source} on ${node}`)];
+function describeSource({source, node}) {
+  const text = {encoder: `Miss, encoded on ${node}`, peer: `Hit from peer ${node}`, cloud: "Hit from the cloud"}[source];
+  return [dot(source), element("strong", text ?? `Hit from ${source} on ${node}`)];
 }
 
 /** Saves the features. The browser's history does not keep them, so after a reload they are requested again. */
@@ -87,7 +87,7 @@ function showHit(hit, onPictured) {
   byId("entry").replaceChildren(...[
     frame,
     element("div",
-      element("div", ...describeOrigin(hit), ` in ${formatDuration(hit.lookupMs)}`, element("small", hit.digest)),
+      element("div", ...describeSource(hit), ` in ${formatDuration(hit.lookupMs)}`, element("small", hit.digest)),
       element("dl", fact("Encoder", hit.encoder), hit.shape && fact("Shape", hit.shape), labels)),
     button,
   ].filter(Boolean));

@@ -30,7 +30,7 @@ def load(source, device, client=None):
     settled()
     for memo in origin_tracker.get_tracker, code_digests.digest_code, local_imports.list_sources:
         memo.cache_clear()
-    origin_tracker._recent_fills.clear()
+    origin_tracker._recent_additions.clear()
     for name in [name for name in sys.modules if name.startswith("own_")]:
         del sys.modules[name]
     text = HEAD + choose(source, device)

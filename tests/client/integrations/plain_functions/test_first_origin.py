@@ -105,7 +105,7 @@ def test_model_that_was_loaded_before_the_call_is_no_edit(url, photos, is_loaded
             return 3 * model
 
         origin_tracker.get_tracker.cache_clear()
-        origin_tracker._recent_fills.clear()
+        origin_tracker._recent_additions.clear()
         return edgecache.cached(embed, name=name, version="1", client=client)
 
     for is_loaded, inputs in (is_loaded_first, photos[:1]), (not is_loaded_first, photos), (False, photos):
