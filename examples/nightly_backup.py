@@ -5,8 +5,9 @@
 The node is the one in EDGECACHE_URL, or else the one on this machine. Set EDGECACHE_CLUSTER_KEY if it has a key.
 
 The last backup from before a member vanished or was wiped stays, because it may have the only copy of that member's
-entries. Eviction alone never keeps one. If the export fails, nothing is deleted. Each backup's nightly.json lists the
-absent members as `unanswered`; they do not change the exit status.
+entries. It stays until the member returns with its disk, or you delete it. Eviction alone never keeps one. If the
+export fails, nothing is deleted. Each backup's nightly.json lists the absent members as `unanswered`; they do not
+change the exit status.
 """
 
 import argparse

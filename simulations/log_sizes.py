@@ -3,6 +3,18 @@
 Equal files can differ in size, because some servers count headers and clients abort downloads. Different files can
 have the same size, as a camera's frames eventually do. A size therefore identifies a file only if it recurs far more
 often than the sizes around it.
+
+1. A size is a file if it recurs four times as often as the sizes around it. Headers may add 64 to 512 bytes, depending
+   on the file's size. Empty 304 responses, or a column for the body's size, show that headers are not counted, and
+   lower that to 64. Large ones raise it, up to 8 KiB.
+2. If such files explain half of the responses, a rare size beside a common and larger one is an aborted download. Any
+   other size is another image.
+3. Otherwise, the content keeps changing, and only consecutive responses of about the same size can be one image.
+4. Apache's `%O` includes the TLS handshake in a connection's first response. Unless the log counts only bodies, a URL's
+   complete sizes are therefore one file if they are few, and differ by at most 8 KiB and a quarter of the largest. Four
+   sizes are few, and so are up to 16 that repeat, return and are not padded. In the choice of query parameters, a path
+   with such sizes follows the busier paths.
+5. An aborted download, a 206 or a 304 is for the previous image, or else the first.
 """
 
 from __future__ import annotations

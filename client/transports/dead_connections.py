@@ -2,6 +2,11 @@
 
 A connection dies silently if either device gets a new address, or if a firewall forgets it. Its node still passes
 health checks on other connections, so only this module keeps the request from waiting for its whole timeout.
+
+After 1 s of silence, a client suspects a connection if it has not opened, if either end has lost its address, or if
+Linux reports that none of the request's packets has arrived. If a new connection then passes a health check, the client
+stops using all older ones and repeats the request once. A busy node has acknowledged the request, and a slow link
+delivers the request before the check, so neither causes a repeat.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Gives aiohttp the addresses of a node's name, and tells the request that its node has not been asked yet."""
+"""Gives aiohttp the addresses of a node's name, and tells the request that its node has not been asked yet.
+
+The name of a device that is off resolves slowly, so after 3 s a client tries its other nodes first. Its health
+checks and sockets use the last addresses. A lookup does count as silence if the name's last one failed, or if the
+caller has a model to fall back on. It then continues in the background, and a client connects once it succeeds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""One sorted table of the entries in all of an encoder's packs, so that a lookup is a single binary search."""
+"""One sorted table of the entries in all of an encoder's packs, so that a lookup is a single binary search.
+
+A row has 16 bytes of the digest, whereas tombstones and the check of a payload use the whole key. A thread builds each
+new table while the old one serves, so one table briefly exists twice.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,9 @@ patience, and goes before all of them.
 Cameras send at fixed intervals, so any fixed order would pass over the same ones every time. Among images that arrived
 at about the same time, the camera that was served longest ago therefore wins, and a random draw breaks ties.
 A camera whose timeout is shorter than the line may skip it once the others have had their turns.
+
+For the duration of one encode, an accepted image can thus lose its place to an equally patient caller that has fewer
+images in the line, or was served longer ago.
 """
 
 from __future__ import annotations

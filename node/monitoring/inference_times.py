@@ -1,4 +1,8 @@
-"""How long each encoder takes per image, as measured on this node, remembered from its last run or told by a peer."""
+"""How long each encoder takes per image, as measured on this node, remembered from its last run or told by a peer.
+
+One slow call, such as a model's first, would inflate the time saved. If it took over four times as long as any other
+sampled one, it prices only the hits on its own entries.
+"""
 
 from __future__ import annotations
 

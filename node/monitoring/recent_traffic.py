@@ -1,4 +1,8 @@
-"""The last hour of a node's traffic. Periods are counted back from the present, so clocks need not agree."""
+"""The last hour of a node's traffic. Periods are counted back from the present, so clocks need not agree.
+
+Each lookup of a batch has an equal share of the batch's latency. Single memory hits on the binary protocol and reads
+from shared memory are not timed, so each point of the history says how many lookups were `timed`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides when a history's model may be refused and when it must be, and checks the nodes against that."""
+"""Decides when a history's model may be refused and when it must be, and checks the nodes against that.
+
+An invalidation by fingerprint refuses it. A put during a refusal may be lost, because a device deletes it on hearing of
+the refusal.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A path between two devices crosses both of their access links. It carries a TCP stream, which sends one congestion
 window per round trip. A lost packet shrinks that window, and delays the bytes behind it until it is retransmitted.
+
+As with Linux's CUBIC, the window starts at ten packets, doubles with each round trip until the first loss, and shrinks
+after a loss or a pause. A write that lasts over 100 ms arrives in pieces, and takes turns with other connections.
 """
 
 from __future__ import annotations

@@ -3,6 +3,13 @@
 A short run starts from empty caches, which flatters a cluster: with a fixed catalog, each device eventually holds
 every image. The requests alone say where the nearest copy of each image would be, which is the request's *class*.
 The real run says how each setup serves each class, including its races and prefetches.
+
+The estimate generates a month of requests, counts the classes of the last week, and applies the latencies of the
+simulated hours.
+
+A replayed log gets no outlook, and neither does a run with a fault or a failed request. Nor is there one if the devices
+would evict enough within a month to slow local caches, if the run is too short to time each kind of hit, or if the
+month has over about 3 million requests at one site, or 20 million in all.
 """
 
 from __future__ import annotations

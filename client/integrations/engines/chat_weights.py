@@ -1,4 +1,8 @@
-"""Checks that a node's image tokens come from the vision tower and the connector of a transformers model."""
+"""Checks that a node's image tokens come from the vision tower and the connector of a transformers model.
+
+It compares samples of their weights, in any dtype. A removed tower is sampled from the model's files, so a change to
+the tower alone would go unseen. If those files are gone, the caller's `encoder` is trusted.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 llama.cpp splits large images into tiles and evaluates a prompt as a sequence of text and tile chunks. A chat handler
 makes these calls through a module that it holds as an attribute. `MtmdProxy` replaces that module.
+
+Cache keys cover the whole image file, the `mmproj` file, its options and the release, so an edited screenshot misses
+entirely.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ derive from those tokens, so that it can be neither found nor read once `edgecac
 
 Encryption also detects a file that a power cut or a concurrent writer has torn. Writes thus need no lock, rename or
 sync, for which a visitor would have to wait.
+
+If a state cannot be read or written, the kiosk repeats the prefill.
 """
 
 from __future__ import annotations

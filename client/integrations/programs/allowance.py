@@ -1,4 +1,12 @@
-"""Decides how much a found encoder may store, and how much time it may lose, while its images do not repeat."""
+"""Decides how much a found encoder may store, and how much time it may lose, while its images do not repeat.
+
+One entry holds the bytes stored since the last repeat and the checksums of the images, so later runs continue with it,
+and `edgecache clear` resets it. Copies within one batch are no repeat. Processes that run at the same time each spend
+what was left when they started, and the last to save wins.
+
+Once the allowance is spent, lookups get 1% of the model's time and checksums 2.5%. A call whose checksum is known is
+always looked up, and so is the first of each process. Calls without a lookup are missing from the summary's counts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""Tests whether a model treats the samples of a batch independently, so that they can be cached separately."""
+"""Tests whether a model treats the samples of a batch independently, so that they can be cached separately.
+
+The test runs once per cluster, so the first batch is computed even if its images are cached. It takes up to four extra
+samples. For a vision-language model it normally takes one, or none if an image of the batch is already cached alone.
+
+Copies of an image and images of zeros can hide a dependence, so such a batch must also pass with two images of noise,
+which takes three more samples. After that, copies are encoded once. If zeros give NaN, the test waits for the next
+batch.
+
+The test runs on a copy that shares the weight matrices, so observers for quantization never see its synthetic images.
+The copy also shares global variables, class attributes and large arrays. A module that has changed itself during any
+call is therefore not tested in that process. An observer that keeps its state in those places is exposed only if it had
+settled before its first cached call, or if the model has a `name`.
+"""
 
 from __future__ import annotations
 

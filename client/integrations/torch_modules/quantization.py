@@ -1,4 +1,10 @@
-"""Recognizes quantized layers, whose results depend on the kernels that run them by much more than rounding."""
+"""Recognizes quantized layers, whose results depend on the kernels that run them by much more than rounding.
+
+torch does not reveal which engine packed a model's weights. Their key therefore has two engines: the current one, and
+the one that was selected when edgecache first saw the weights. That also holds for a model with a `name`, and for one
+in a function's arguments or instance. The key misses an engine that was replaced before that first sight, and the
+packed weights of a TorchScript layer inside a named model.
+"""
 
 from __future__ import annotations
 

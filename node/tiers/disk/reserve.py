@@ -8,6 +8,10 @@ A fixed reserve would be wasted on entries whose popularity is over. This one st
 it misses an entry that had been reused. From then on, each hit that LRU would have missed enlarges the reserve, and
 each miss that LRU would have hit shrinks it by as much. Every eviction shrinks it a little, so that a camera regains
 the whole disk once nobody reads the rest.
+
+Two tables each remember about one disk of evicted keys: the reused ones, and the others. A restart keeps only the
+first. An entry that is read only within its first period of reuse, and returns after more than about two disks of new
+entries, therefore never counts as popular.
 """
 
 from __future__ import annotations

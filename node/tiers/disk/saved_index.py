@@ -8,6 +8,9 @@ A save replaces the file in place, because the capacity has no room for two. A c
 
 Releases up to 0.6.0 change slots without logging them. They all delete a file named `probe` at startup, which is why
 the index has that name.
+
+The log lists free slots and eviction victims in advance, so few puts need an extra sync. Deletes and overwrites cannot
+be predicted, and cost one more sync per batch.
 """
 
 from __future__ import annotations

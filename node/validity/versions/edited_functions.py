@@ -2,6 +2,11 @@
 
 `get` and `similar` find only the results of a version's first origin. A program that has another one would take them
 for its own, so its node refuses those reads. Other nodes are not told, so a trial on a laptop stops no service.
+
+A program tells its node whether it is first at its first call with one image, and every 5 s while such calls go on. A
+client with a read-only token cannot. The node saves the others in `edited.json`, and refuses their version's `get` and
+`similar`, in every namespace, until a first origin reports or the version is cleared. It never refuses `cached`, which
+names the encoder `VERSION+image`.
 """
 
 from __future__ import annotations
