@@ -22,12 +22,11 @@ from pathlib import Path
 
 from ...common.bounded_dict import BoundedDict
 from ...common.escaping import csv_cell
+from ...protocol.bookkeeping import is_request, read_record_kind, reveals_miss
 from ...protocol.function_encoders import ORIGIN_NOTE, holds_calls
 from ...protocol.keys import FINGERPRINT_DIGITS_MIN, EncoderIdentity
-from ...protocol.notes import note_to_dict
 from ...protocol.payload import PAYLOAD_BYTES_MAX, Payload
 from ..tiers.memory import arena
-from .bookkeeping import is_request
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 """About 400,000 requests. A larger file is rotated to `NAME.1.csv`, replacing the previous one."""
@@ -104,14 +103,11 @@ class AccessRecorder:
         A new secret gets no row. Its memory is added to the size of the next result, so that a replay accounts for it.
         """
         key = payload.key
-        if not holds_calls(key.encoder):
-            return
-        if not is_request(key.encoder, payload):
-            if ORIGIN_NOTE not in note_to_dict(payload.note()):  # A record of origins belongs to no result.
-                self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
-        else:
+        if reveals_miss(payload):
             nbytes = payload.nbytes + (self._bookkeeping.popleft() if self._bookkeeping else 0)
             self._log.add_row(key.digest, key.encoder, _EntrySize(min(nbytes, PAYLOAD_BYTES_MAX)))
+        elif read_record_kind(key.encoder, payload) not in (None, ORIGIN_NOTE):  # An origin belongs to no result.
+            self._bookkeeping.append(payload.nbytes + arena.ENTRY_BYTES)
 
     def record_upload(self, digest: bytes, encoder: EncoderIdentity) -> None:
         """Record an image upload as a request, unless it follows a miss for the same image and encoder."""

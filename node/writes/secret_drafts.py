@@ -17,9 +17,8 @@ import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...common.tasks import TaskSet
-from ...protocol.errors import CorruptPayload
-from ...protocol.function_encoders import SECRET_NOTE, holds_calls
-from ...protocol.notes import note_to_dict
+from ...protocol.bookkeeping import read_record_kind
+from ...protocol.function_encoders import SECRET_NOTE
 from ..peers.inconclusive import InconclusiveBatch
 from ..peers.peers import NO_WAIT_S
 from .batches import Batch, PutEntry, PutResult
@@ -74,7 +73,9 @@ class SecretDrafts:
 
     def may_replace_secret(self, fill: PutEntry) -> bool:
         """Return whether `fill` is a new secret for an image that may have one."""
-        if fill.is_replica or not holds_calls(fill.key.encoder) or not _is_secret(fill.payload):
+        if fill.is_replica or fill.payload.nbytes > SECRET_BYTES_MAX:
+            return False
+        if read_record_kind(fill.key.encoder, fill.payload) != SECRET_NOTE:
             return False
         return not self._is_certain_miss(fill.key.packed)
 
@@ -143,13 +144,6 @@ class SecretDrafts:
         if not self._fill_writer.admits(draft.entry, draft.since):
             return False
         if (held := self._store.peek(key)) is not None:
-            return not _is_secret(held)
+            return read_record_kind(held.key.encoder, held) != SECRET_NOTE
         listed_by = set(self._selector.peers.reported_holders(key))
         return key not in self._store and listed_by.isdisjoint(self._selector.possible_holders(key))
-
-
-def _is_secret(payload: Payload) -> bool:
-    try:
-        return payload.nbytes <= SECRET_BYTES_MAX and SECRET_NOTE in note_to_dict(payload.note())
-    except CorruptPayload:
-        return False

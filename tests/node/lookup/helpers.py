@@ -28,5 +28,7 @@ def entry(digest, encoder, **options):
     return payloads.encode(np.ones((1, 4), np.float32), FeatureKey(digest, encoder), **options)
 
 
-FEATURES, SECRET, RESULT = entry(A, MODEL), entry(B, FUNCTION), entry(C, FUNCTION, note=compute_note(1.0))
+FEATURES = entry(A, MODEL)
+SECRET = entry(B, FUNCTION, note={"secret": "random"})
+RESULT = entry(C, FUNCTION, note=compute_note(1.0))
 PACKED_KEY = FEATURES.key.packed
