@@ -21,7 +21,7 @@ from ....protocol.messages import ClaimOutcome
 from ...peers.deadline import peer_wait_s
 from ...peers.peers import REQUEST_TIMEOUT_MIN_S, LeaseBusy
 from ...peers.work_sharing.lease_table import LeaseTable
-from ...peers.work_sharing.lease_wait import lease_wait_s
+from ...peers.work_sharing.lease_wait import is_duplicate_faster
 from .response import DECLINED, PeerResponse
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class ClientLeases:
         for key, state in states.items():
             if isinstance(state, LeaseBusy):
                 due_s = max(0.0, state.expected_s - CLAIM_TIMEOUT_MIN_S)
-                states[key] = state if lease_wait_s(due_s, compute_s, elapsed_s=0.0) else ClaimOutcome.COMPUTE
+                states[key] = ClaimOutcome.COMPUTE if is_duplicate_faster(due_s, compute_s) else state
         return states
 
     async def _claim(self, key: bytes, *, client: str, compute_s: float, deadline: float) -> ClaimOutcome | LeaseBusy:
@@ -143,7 +143,7 @@ class ClientLeases:
         """Wait until every lease in `busy` has ended, the wait times out or an owner stops responding."""
         keys, is_stalled = list(busy), asyncio.Event()
         owners = {key: self._selector.me if self._leases.is_leased(key) else self._selector.owner(key) for key in keys}
-        deadline = self._now() + min(wait_s, lease_wait_s(0.0, compute_s, elapsed_s=0.0) + CLAIM_TIMEOUT_MIN_S)
+        deadline = self._now() + min(wait_s, messages.LEASE_FACTOR * compute_s + CLAIM_TIMEOUT_MIN_S)
 
         async def wait_in_groups() -> None:
             for start in range(0, len(keys), CONCURRENT_REQUESTS):
