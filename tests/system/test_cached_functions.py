@@ -112,3 +112,28 @@ def test_upgrade_is_no_edit_although_a_table_has_another_digest(nodes, tmp_path,
     run_catalog(node, 1, 5, 6, 7, release=release)
     run_catalog(node, 1, 7, 8)
     assert get_prices(node, 5, 6, 7, 8) == [5, 6, 7, 8]
+
+
+TOWER = """
+import edgecache, torch
+
+torch.manual_seed(0)
+model = edgecache.cached(torch.nn.Sequential(torch.nn.Conv2d(3, 2, 1)).eval().requires_grad_(False))
+
+@edgecache.cached(name="price", version="1")
+def embed(image):
+    return model(torch.full((1, 3, 2, 2), float(image[0]))).flatten().numpy()
+
+embed(bytes([5]))
+print(embed.cache_info().hits)
+"""
+
+
+def test_function_that_reads_a_cached_model_hits_after_an_upgrade(nodes, tmp_path):
+    node = nodes.start("--no-encoder", "--no-mdns")
+    (program := tmp_path / "program.py").write_text(TOWER)
+    environment = os.environ | {"EDGECACHE_URL": node.url}
+    release = extract_release("53cd0bf", tmp_path)
+    assert subprocess.check_output([sys.executable, program], env=environment | release) == b"0\n"
+    assert subprocess.check_output([sys.executable, program], env=environment) == b"1\n"
+    assert get_prices(node, 5) != [None]
