@@ -1,5 +1,5 @@
 """The connector module for vLLM's `--ec-transfer-config`, which lets engines share vision encoder outputs."""
 
-from .client.integrations.engines.vllm_connector import EdgecacheConnector
+from .integrations.engines.vllm_connector import EdgecacheConnector
 
 __all__ = ["EdgecacheConnector"]

@@ -17,13 +17,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..common import system
+from .calls.execution import InlineExecutor, WaitingCaller
+from .calls.greenlets import ProcessLock, run_loop
 from .client import Client, get_core
-from .execution import InlineExecutor, WaitingCaller
-from .greenlets import ProcessLock, run_loop
-from .write_behind import LINGER_S, WriteBehind
+from .read_through.write_behind import LINGER_S, WriteBehind
 
 if TYPE_CHECKING:
-    from .core import ClientCore
+    from .core.core import ClientCore
 
 _T = TypeVar("_T")
 

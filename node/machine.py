@@ -12,7 +12,7 @@ from ..common.discovery.address_book import AddressBook
 from ..common.discovery.interfaces import LocalAddresses
 from ..common.stats import Stats
 from ..protocol import payload as payloads
-from .library.lost_files import LossFile
+from .indexed_files.lost_files import LossFile
 from .ordering.age_limit import uptime_s
 from .tiers.cloud.backlog import BacklogFiles
 from .validity.versions.version_store import VersionStore

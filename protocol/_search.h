@@ -1,4 +1,4 @@
-/* The inner loops of similarity search. `node/lookup/similarity/sign_codes.py` describes the layout of its codes.
+/* The inner loops of similarity search. `node/search/sign_codes.py` describes the layout of its codes.
 
    Each half of a code byte indexes a table of 16 bytes, which fits in a register, so that one shuffle looks up many rows. */
 

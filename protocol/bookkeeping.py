@@ -6,7 +6,7 @@ Counters, the access log and the count of entries leave out:
 - The records in which named streams list their key frames. A miss on one cannot be recognized, so clients locate a
   record before they read it.
 - The records of a cached function, which share an encoder with the results of its calls. They hold an image's secret
-  (`client/integrations/plain_functions/sealing.py`), the images that a call's `key=` hides, or the first origin.
+  (`integrations/plain_functions/sealing.py`), the images that a call's `key=` hides, or the first origin.
 """
 
 from __future__ import annotations

@@ -48,12 +48,14 @@ settings.load_profile("quick")
 
 # Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
 FIRST = (
-    "simulations/consistency",
+    "simulations/checkers/consistency",
     "system/test_wheel.py",
     "system/test_extra_installs.py",
     "system",
     "encoder",
     "simulations",
+    "cli",
+    "integrations",
     "client",
 )
 

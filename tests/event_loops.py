@@ -8,8 +8,8 @@ import weakref
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from edgecache.client.integrations import shared_clients
 from edgecache.client.runner import ClientRunner
+from edgecache.integrations import shared_clients
 
 STOP_TIMEOUT_S = 60.0  # Only a loop that nobody has stopped takes this long.
 

@@ -5,8 +5,8 @@ import threading
 
 import pytest
 from edgecache import SyncClient
-from edgecache.client.integrations.shared_clients import get_shared_client
 from edgecache.client.sync import get_runner
+from edgecache.integrations.shared_clients import get_shared_client
 
 from tests.event_loops import find_loop_threads, stopping_event_loops
 

@@ -7,7 +7,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def test_quoted_messages_exist():
-    packages = ("client", "common", "encoder", "node", "protocol")
+    packages = ("cli", "client", "common", "encoder", "integrations", "node", "protocol")
     source = "".join(file.read_text() for package in packages for file in (ROOT / package).rglob("*.py"))
     quoted = re.findall(r'"([^"]+)"', (ROOT / "docs/troubleshooting.md").read_text())
     assert quoted

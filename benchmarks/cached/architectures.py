@@ -21,7 +21,7 @@ import torch
 import transformers
 
 from benchmarks.support.report import Table
-from tests.client.integrations.fake_client import settled
+from tests.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 from .tiny_architectures import ARCHITECTURES, build_inputs, build_model

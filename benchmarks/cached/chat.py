@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.support.report import Table, provenance
-from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.integrations.torch_modules.layer_calls import layer_calls
 from tests.system.nodes import Nodes
 
 from . import chat_llama

@@ -7,7 +7,7 @@ import timeit
 from types import SimpleNamespace
 
 import numpy as np
-from edgecache.client.integrations.plain_functions.side_effects import SideEffectCheck, Verdict
+from edgecache.integrations.plain_functions.side_effects import SideEffectCheck, Verdict
 
 
 def measure_ms(contents):

@@ -24,7 +24,7 @@ from transformers import AutoImageProcessor, AutoModel
 
 from benchmarks.support.report import Table, provenance, seconds
 from benchmarks.support.users import become_new_user
-from tests.client.integrations.fake_client import settled
+from tests.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 MODELS = ["facebook/dinov2-small", "microsoft/resnet-50"]

@@ -29,7 +29,7 @@ from PIL import Image, ImageOps
 from benchmarks.support import cpu_tables
 from benchmarks.support.report import Table, add_output_options, is_written, provenance
 from benchmarks.support.users import become_new_user
-from tests.client.integrations.fake_client import settled
+from tests.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 DOCS = Path(__file__).parents[2] / "docs"

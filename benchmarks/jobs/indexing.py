@@ -46,7 +46,7 @@ import sys
 from edgecache.common.startup import guard_imports
 
 with guard_imports():
-    from edgecache.client.cli.indexing.job_summary import JobSummary
+    from edgecache.cli.indexing.job_summary import JobSummary
 
 def print_totals(summary, elapsed_s, print_rounded=JobSummary.print_totals):
     print_rounded(summary, elapsed_s)

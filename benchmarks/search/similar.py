@@ -21,7 +21,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from edgecache.common.resources import tune_allocator
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup.similarity.index import SimilarityIndex
+from edgecache.node.search.index import SimilarityIndex
 from edgecache.node.tiers.disk.disk_store import READS_MAX, DiskStore
 from edgecache.node.tiers.disk.executors import ThreadedExecutor
 from edgecache.node.tiers.disk.files import RealDirectory

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import numpy as np
-from edgecache.node.lookup.similarity.vectors import Embeddings, VectorTable
+from edgecache.node.search.vectors import Embeddings, VectorTable
 from edgecache.protocol.pooling import normalize
 from numpy.typing import NDArray
 from PIL import Image

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 import psutil
-from edgecache.client.exports.packs import open_pack_export
+from edgecache.cli.exports.packs import open_pack_export
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, SearchableKey, digest_of
 from edgecache.protocol.label_records import pack_record
@@ -37,7 +37,7 @@ IDLE_CPU_S = 0.05  # Between two polls.
 # The high-water mark in /proc starts afresh at exec, whereas `ru_maxrss` inherits the parent's.
 CLIENT = """
 import sys
-from edgecache.client.cli.main import main
+from edgecache.cli.main import main
 status = main()
 print(open("/proc/self/status").read().split("VmHWM:")[1].split()[0], file=sys.stderr)
 sys.exit(status)

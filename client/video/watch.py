@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import TEXT_CHARS_MAX
 from ..errors import NoNodeAnswers, Overloaded, Refused
-from ..patience import preferring_refusals
+from ..requests.patience import preferring_refusals
 from .capture.camera import BACKOFF_MAX_S
 from .capture.decoding import read_frames
 from .capture.raw_frames import RawFrame

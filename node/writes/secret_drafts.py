@@ -1,7 +1,7 @@
 """Keeps the new secret of a cached function from replacing one that exists.
 
 Other fills of a key are interchangeable, but a secret is random, and every sealed result of its image depends on it
-(`client/integrations/plain_functions/sealing.py`).
+(`integrations/plain_functions/sealing.py`).
 
 1. A client looks up a secret, but a peer or the cloud is slower than its function.
 2. The client gives up and draws a new secret.

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from edgecache.client.errors import NoNodeAnswers
 from edgecache.client.models import RequestOptions
-from edgecache.client.requests import EncodeRequest
+from edgecache.client.requests.requests import EncodeRequest
 from edgecache.common.concurrency_window import SlidingWindow
 
 

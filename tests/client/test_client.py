@@ -92,7 +92,7 @@ async def test_vector_is_stored_as_one_token(connect: Connect, node: LocalNode) 
 async def test_get_many_uses_the_callers_digests_as_keys(
     connect: Connect, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edgecache.client.arguments.BATCH_DIGESTS_MAX", 2)
+    monkeypatch.setattr("edgecache.client.calls.arguments.BATCH_DIGESTS_MAX", 2)
     cache = await connect(node)
     images = [PHOTO + bytes([number]) for number in range(5)]
     encoded = {format_digest(digest_of(image)): await cache.encode(image) for image in images}

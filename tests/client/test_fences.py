@@ -7,7 +7,7 @@ from urllib.request import urlopen
 import edgecache
 import pytest
 from edgecache import SyncClient
-from edgecache.client import read_through
+from edgecache.client.read_through import read_through
 from edgecache.client.transports import http
 from edgecache.protocol.fences import STAMPS_PER_S, WINDOW_S
 from edgecache.protocol.http import CLOCK_HEADER, LEAD_HEADER

@@ -16,8 +16,8 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_known_names_are_those_that_the_code_and_packaging_use():
-    sources = [path for name in ("client", "common", "encoder", "node", "protocol", "simulations")
-               for path in (ROOT / name).rglob("*.py")]  # fmt: skip
+    packages = ("cli", "client", "common", "encoder", "integrations", "node", "protocol", "simulations")
+    sources = [path for name in packages for path in (ROOT / name).rglob("*.py")]
     texts = [path.read_text() for path in (*sources, *(ROOT / "packaging").iterdir()) if path.is_file()]
     used = {name.lower() for text in texts for name in re.findall(r"\bEDGECACHE_([A-Z_]+)", text)}
     assert used | set(PARSERS) == NAMES, "update NAMES in common/variables.py"
@@ -76,7 +76,7 @@ def test_clients_warn_once(monkeypatch, caplog):
 @pytest.mark.parametrize(
     ("entry_point", "arguments"),
     [
-        ("client.cli.start import client_main", "key new key"),
+        ("cli.start import client_main", "key new key"),
         ("node.cli import node_main", "--no-mdns --listen 127.0.0.1:0 --cluster-key missing --data-dir data"),
         ("simulations.start import main", "policies --trace missing.csv"),
         ("encoder.workbench.start import main", "bench --encoder dinov2-small --json missing/out.json"),

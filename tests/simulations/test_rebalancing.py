@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
-from edgecache.client.cli.support.formatting import format_status
+from edgecache.cli.support.formatting import format_status
 from edgecache.node.node import Node
 from edgecache.node.peers.deadline import Deadline
 from edgecache.node.peers.peer_search import PeerSearch

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from edgecache.client.integrations import statistics
-from edgecache.client.integrations.programs.hook.sitecustomize import DIRECTORY_VARIABLE
-from edgecache.client.integrations.programs.tally import Tally, read_total
+from edgecache.integrations import statistics
+from edgecache.integrations.programs.hook.sitecustomize import DIRECTORY_VARIABLE
+from edgecache.integrations.programs.tally import Tally, read_total
 
 from tests.suites.records import Record, flatten
 

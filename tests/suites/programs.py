@@ -14,7 +14,7 @@ import torch
 import torchvision
 import ultralytics
 from anomalib.models.image.patchcore.torch_model import PatchcoreModel
-from edgecache.client.integrations.programs.tally import list_uncalled_models, read_total
+from edgecache.integrations.programs.tally import list_uncalled_models, read_total
 from segment_anything.build_sam import _build_sam
 from ultralytics.models.sam.build import build_mobile_sam
 from ultralytics.utils.nms import TorchNMS

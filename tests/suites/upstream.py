@@ -12,7 +12,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from edgecache.client.integrations.programs.torch_models import cache_model
+from edgecache.integrations.programs.torch_models import cache_model
 from torch import nn
 
 from tests.suites.plugin import RUN_DIRECTORY, record

@@ -17,9 +17,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import edgecache
-from edgecache.client.cli import main as cli
-from edgecache.client.cli import parser
-from edgecache.client.cli.support import node_choice
+from edgecache.cli import main as cli
+from edgecache.cli import parser
+from edgecache.cli.support import node_choice
 from edgecache.client.transports import http
 from edgecache.compat import aio
 from edgecache.encoder.workbench import cli as workbench

@@ -13,7 +13,7 @@ import edgecache
 import torch
 from PIL import Image
 
-from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.integrations.torch_modules.layer_calls import layer_calls
 
 PHOTOS = Path(__file__).parents[2] / "docs" / "photos"
 

@@ -12,7 +12,7 @@ import pytest
 from tests import forks
 from tests.system.nodes import photo, with_forked_children
 
-DEMO = "edgecache.client.cli.demo"
+DEMO = "edgecache.cli.demo"
 
 
 @pytest.mark.parametrize("is_offline", [False, True])

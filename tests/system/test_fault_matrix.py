@@ -21,8 +21,8 @@ import pytest
 from edgecache import Client, NoNodeAnswers, Refused, SyncClient
 from edgecache.protocol.keys import digest_of
 
-from tests.client.integrations.fake_client import settled
 from tests.client.shared_node import ENCODER, limit_transports
+from tests.integrations.fake_client import settled
 from tests.seeds import soaked
 from tests.system.nodes import NODE, Nodes, until
 from tests.system.relay import Relay

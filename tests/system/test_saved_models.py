@@ -8,7 +8,7 @@ from multiprocessing.reduction import ForkingPickler
 import edgecache
 import torch
 
-from tests.client.integrations.fake_client import settled
+from tests.integrations.fake_client import settled
 from tests.system.nodes import Nodes
 
 TOKEN, NAMESPACE = "made-up-token-0123456789", "made-up-namespace-0123456789"

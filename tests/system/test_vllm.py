@@ -17,8 +17,8 @@ import transformers as t
 from safetensors.torch import save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from tests.client.integrations.tiny_vlms import WORDS
 from tests.encoder.small_hub import serving
+from tests.integrations.tiny_vlms import WORDS
 from tests.system.nodes import Nodes
 
 ROOT = Path(__file__).parents[2]

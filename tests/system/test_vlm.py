@@ -10,13 +10,13 @@ import edgecache
 import pytest
 import torch
 from edgecache import SyncClient
-from edgecache.client.integrations import shared_clients
 from edgecache.client.transports import http as http_transport
+from edgecache.integrations import shared_clients
 
 from tests import forks
-from tests.client.integrations.fake_client import settled
-from tests.client.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
-from tests.client.integrations.torch_modules.layer_calls import layer_calls
+from tests.integrations.fake_client import settled
+from tests.integrations.tiny_vlms import SyntheticImage, model_inputs, tiny
+from tests.integrations.torch_modules.layer_calls import layer_calls
 from tests.system.nodes import Nodes
 
 
@@ -41,7 +41,7 @@ def test_short_lived_client_flushes_its_features(nodes: Nodes) -> None:
     node = nodes.start("--no-encoder", "--no-mdns")
     script = """
 import sys, torch, edgecache
-from edgecache.client import write_behind
+from edgecache.client.read_through import write_behind
 write_behind.LINGER_S = 0.2  # The program ends before its features are sent.
 model = edgecache.cached(torch.nn.Tanh().eval(), client=edgecache.SyncClient(sys.argv[1]))
 with torch.no_grad():

@@ -23,7 +23,7 @@ from tests.prerequisites import report_missing
 from tests.system.nodes import photo, with_forked_children
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("compat", "protocol", "common", "client", "node", "encoder", "simulations")
+PACKAGES = ("compat", "protocol", "common", "client", "integrations", "cli", "node", "encoder", "simulations")
 SUFFIXES = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".safetensors", ".json", ".npz", ".typed")
 SUFFIX, ABI = ".abi3.so", "cp311-abi3"
 if sys.version_info < (3, 11) or "t" in sys.abiflags:
@@ -175,7 +175,7 @@ def test_installed_wheel_shares_features_between_three_nodes(
 
     imported = run("import edgecache.node.daemon.process as module; print(module.__file__)")
     assert Path(imported).is_relative_to(location)
-    shown = run("from edgecache.client.cli.demo import main; sys.exit(main())", "--exit", "--photos", str(photos))
+    shown = run("from edgecache.cli.demo import main; sys.exit(main())", "--exit", "--photos", str(photos))
     assert "2 of 2 lookups by digest returned bit-identical features" in shown
 
 

@@ -17,14 +17,14 @@ from ....protocol.errors import EdgeCacheError
 from ....protocol.input_tensor import InputTensor
 from ....protocol.keys import UNNAMED
 from ....protocol.links import thumbnail_identity
-from ... import tensors
-from ...requests import GetRequest, LocateRequest
+from ...calls import tensors
+from ...requests.requests import GetRequest, LocateRequest
 
 if TYPE_CHECKING:
     from ....protocol.features import Features
     from ....protocol.keys import EncoderIdentity
     from ...models import RequestOptions
-    from ...pipeline import RequestPipeline
+    from ...requests.pipeline import RequestPipeline
     from ...transports.shared_memory import SharedMemoryTransport
 
 

@@ -11,7 +11,7 @@ from ....protocol.listing import DISK_OPENING_ROWS, pack_rows
 from .response import PeerResponse
 
 if TYPE_CHECKING:
-    from ...lookup.listing.local_lister import LocalLister
+    from ...listing.local_lister import LocalLister
     from ...validity.persistent_state import PersistentState
     from .responder import Responder
 

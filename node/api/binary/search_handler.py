@@ -12,7 +12,7 @@ from ....protocol.input_tensor import DIM_MAX
 from .response import PeerResponse
 
 if TYPE_CHECKING:
-    from ...lookup.similarity.index import SimilarityIndex
+    from ...search.index import SimilarityIndex
     from ...validity.persistent_state import PersistentState
     from .responder import Responder
 

@@ -9,12 +9,10 @@ if TYPE_CHECKING:
     from ...encoders.invalidator import Invalidator
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
-    from ...library.library import Library
+    from ...indexed_files.library import Library
+    from ...listing.cluster_lister import ClusterLister
     from ...lookup.access_log import AccessRecorder
-    from ...lookup.listing.cluster_lister import ClusterLister
     from ...lookup.lookup import Lookup
-    from ...lookup.similarity.cluster_search import ClusterSimilarity
-    from ...lookup.similarity.label_store import LabelStore
     from ...monitoring.encoder_figures import EncoderReporter
     from ...monitoring.monitor import Monitor
     from ...monitoring.node_status import NodeStatus
@@ -22,6 +20,8 @@ if TYPE_CHECKING:
     from ...ordering.write_order import WriteOrder
     from ...peers.reachability import Reachability
     from ...peers.roster import Roster
+    from ...search.cluster_search import ClusterSimilarity
+    from ...search.label_store import LabelStore
     from ...tiers.memory.resizer import MemoryResizer
     from ...tiers.tiered_store import TieredStore
     from ...validity.persistent_state import PersistentState

@@ -37,8 +37,8 @@ from .transfers import send_body, upload_deadline
 
 if TYPE_CHECKING:
     from ....protocol.keys import EncoderIdentity
-    from ...lookup.listing.cluster_lister import Page
-    from ...lookup.listing.merging import ListedEntry
+    from ...listing.cluster_lister import Page
+    from ...listing.merging import ListedEntry
     from .backend import Backend
     from .features import FeaturesApi
 

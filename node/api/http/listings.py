@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from ....protocol.keys import EncoderIdentity
-    from ...lookup.listing.cluster_lister import Page
+    from ...listing.cluster_lister import Page
     from .backend import Backend
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from ....protocol.payload import Payload
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
-    from ...lookup.listing.importer import Importer
+    from ...listing.importer import Importer
     from ...validity.persistent_state import PersistentState
     from ...validity.versions.versions import Versions
 

@@ -12,15 +12,15 @@ from types import SimpleNamespace
 import edgecache
 import numpy as np
 import pytest
+from edgecache.cli.indexing import image_files
 from edgecache.client.call_keys import image_arguments as sources
-from edgecache.client.cli.indexing import image_files
 from edgecache.client.images import digest_table, known_files, snapshot
 from edgecache.client.images.digest_table import FileRecord, FileState
 from edgecache.common import file_systems
 from edgecache.protocol.keys import digest_of
 from PIL import Image
 
-from tests.client.integrations.fake_client import FakeClient
+from tests.integrations.fake_client import FakeClient
 from tests.spies import isolate
 
 RED, TAN = b"\0red", b"\0tan"
@@ -34,7 +34,7 @@ def table(monkeypatch, tmp_path):
     monkeypatch.delenv("EDGECACHE_TRUST_TIMESTAMPS")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(known_files, "time_ns", lambda: time.time_ns() + 3600 * 10**9)
-    monkeypatch.setattr("edgecache.client.read_through.FETCH_TIMEOUT_MIN_S", 30)
+    monkeypatch.setattr("edgecache.client.read_through.read_through.FETCH_TIMEOUT_MIN_S", 30)
     Path("a.jpg").write_bytes(RED)
     return tmp_path / "cache/edgecache/file-digests"
 

@@ -1,7 +1,7 @@
 """A kernel that is wrong or missing is replaced by the next one, and the user is told."""
 
 import pytest
-from edgecache.client.cli.admin.doctor import check_compiled_code
+from edgecache.cli.admin.doctor import check_compiled_code
 from edgecache.common.extensions import diagnose_codec, diagnose_extension
 from edgecache.encoder.native import kernels
 

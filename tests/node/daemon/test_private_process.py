@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 from edgecache import Client, SyncClient, cached
-from edgecache.client import autostart
+from edgecache.client.transports import autostart
 from edgecache.common import private_node, resources
 from edgecache.common.network import local
 from edgecache.compat import aio

@@ -5,8 +5,8 @@ import itertools
 
 import pytest
 from edgecache import SyncClient, cached
-from edgecache.client.integrations.plain_functions.sealing import pack_bytes, unpack_bytes
-from edgecache.client.tensors import convert_note
+from edgecache.client.calls.tensors import convert_note
+from edgecache.integrations.plain_functions.sealing import pack_bytes, unpack_bytes
 from edgecache.node.lookup.query import FeatureQuery
 from edgecache.node.writes import secret_drafts
 from edgecache.node.writes.secret_drafts import SEARCH_TIMEOUT_S

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from edgecache import SyncClient
-from edgecache.client.integrations import shared_clients
 from edgecache.encoder.workbench.cli import main as run_workbench
+from edgecache.integrations import shared_clients
 
 from tests.small_vlm import draw_png, open_image, save_vlm
 

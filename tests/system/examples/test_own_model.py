@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import transformers
-from edgecache.client.integrations import shared_clients
+from edgecache.integrations import shared_clients
 
-from tests.client.integrations.fake_client import settled
+from tests.integrations.fake_client import settled
 
 ROOT = Path(__file__).parents[3]
 PHOTOS = ["docs/photos/coffee.jpg", "docs/photos/rocket.jpg"]

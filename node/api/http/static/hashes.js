@@ -2,7 +2,7 @@
 
 const PREFIX_DIGITS = 8, SHORT_DIGITS_MAX = 32, WHOLE_DIGITS = 64;  // See protocol/short_digests.py.
 const DOWNLOAD_START_MS_MAX = 60000;
-// A whole hash is not part of a file name, and BSD tools print it last. See client/cli/contents/digests.py.
+// A whole hash is not part of a file name, and BSD tools print it last. See cli/contents/digests.py.
 const BSD_CHECKSUM = /^sha(?:2-)?256 ?\(.*\) ?= ?([\da-f]{64})$/;
 const WHOLE_HASH = /(?:^\\?|[^\w./\\-])([\da-f]{64})(?!\.?[\w/\\-])/;
 const QUOTED_HASH = /^["'`“”‘’„«<([\s]*(sha256:)?\s*(.*?)["'`“”‘’»>)\]\s,;.…]*$/;

@@ -1,4 +1,4 @@
-// Says which files and cameras an image came from, as client/cli/support/label_text.py does.
+// Says which files and cameras an image came from, as cli/support/label_text.py does.
 
 const PRINTED_DIGITS = 12;  // See protocol/keys.py.
 

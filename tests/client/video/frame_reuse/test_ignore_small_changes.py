@@ -5,11 +5,11 @@ from itertools import groupby
 import numpy as np
 import pytest
 from edgecache import Client, SyncClient
-from edgecache.client.cli.cameras.watch_config import read_cameras
-from edgecache.client.cli.support.command_client import CommandClient
+from edgecache.cli.cameras.watch_config import read_cameras
+from edgecache.cli.support.command_client import CommandClient
 
 from benchmarks.support.scenes import draw_person, write_clip
-from tests.client.cli.camera_configs import DEFAULTS, YARD, write_config
+from tests.cli.camera_configs import DEFAULTS, YARD, write_config
 
 from .helpers import BLIND, EMPTY, NOWHERE
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import AsyncMock
 
 import numpy as np
-from edgecache.node.lookup.similarity import index as module
+from edgecache.node.search import index as module
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, SearchableKey, digest_of
 from numpy.typing import NDArray

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 from edgecache import NoNodeAnswers
-from edgecache.client.encoding import EAGER_UPLOAD_BYTES_MAX
+from edgecache.client.core.encoding import EAGER_UPLOAD_BYTES_MAX
 from edgecache.compat import aio
 from edgecache.node.discovery import dial_failures
 from edgecache.node.peers.inconclusive import InconclusiveMiss

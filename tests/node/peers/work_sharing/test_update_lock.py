@@ -11,7 +11,7 @@ from edgecache.node.peers.work_sharing.update_lock import HeldLease, UpdateLock
 from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel
 from edgecache.protocol.links import label_encoder
-from edgecache.simulations.consistency.fleet import Fleet
+from edgecache.simulations.checkers.consistency.fleet import Fleet
 from edgecache.simulations.machines.links import parse_link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
