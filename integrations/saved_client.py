@@ -6,10 +6,12 @@ from typing import Any, NamedTuple
 
 from ..client.environment import NAMESPACE
 from ..client.sync import SyncClient, get_runner
+from ..compat.pickled_paths import pickled_as
 from ..protocol.errors import InvalidValue
 from .shared_clients import get_shared_client
 
 
+@pickled_as("edgecache.client.integrations.saved_client")
 class SavedClient(NamedTuple):
     """A `SyncClient` without its token and namespace secret."""
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ...compat.pickled_paths import pickled_as
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import TEXT_CHARS_MAX
 from ..errors import NoNodeAnswers, Overloaded, Refused
@@ -40,6 +41,7 @@ _TRANSIENT_STATUSES = (429, 500, 502, 503, 504)
 _BAD_IMAGE_STATUSES = (413, 415, 422)
 
 
+@pickled_as("edgecache.client.video.watch")
 @dataclass(frozen=True, slots=True)
 class Frame:
     """A frame from a video, camera or directory, with its features."""

@@ -21,6 +21,7 @@ import numpy as np
 
 from ...client.call_keys.hashing import Unhashable, hash_value
 from ...client.read_through.lookup_budget import AdaptiveTimeout
+from ...compat.pickled_paths import pickled_as
 from ...protocol.errors import InvalidValue
 from ...protocol.input_tensor import FloatType, InputTensor
 from ...protocol.monitoring import compute_note
@@ -42,6 +43,7 @@ _MERGE_METHODS: Final = {
 }
 
 
+@pickled_as("edgecache")
 def vision_cache(model: Any, *, client: SyncClient | None = None, exact: bool = True) -> VisionCache:
     """Return a cluster-wide feature cache to pass as mlx-vlm's `vision_cache=` argument.
 
@@ -68,6 +70,7 @@ class _Layout(NamedTuple):
     compute_s: float
 
 
+@pickled_as("edgecache")
 class VisionCache:
     """Implements mlx-vlm's vision cache interface. Create one with `vision_cache`."""
 

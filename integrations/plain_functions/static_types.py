@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
+from ...compat.pickled_paths import pickled_as
+
 if TYPE_CHECKING:
     from ...compat import Self
     from ..statistics import CacheInfo
@@ -43,6 +45,7 @@ class Llama(Protocol):
 Model = TypeVar("Model", bound=Module | Pipeline | ChatHandler | Llama)
 
 
+@pickled_as("edgecache")
 class Cached(Protocol[_P, _Result_co]):
     """A cached function, with the parameters and the result of the original."""
 

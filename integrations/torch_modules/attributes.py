@@ -17,6 +17,7 @@ from typing import Any, Final, SupportsIndex
 
 from torch import nn
 
+from ...compat.pickled_paths import pickled_as
 from ..guards import HidingDict
 from ..model_cache import ModelCache
 
@@ -114,6 +115,7 @@ class _SavedWrappers:
         return _restore_wrappers, (module, self._wrappers)
 
 
+@pickled_as("edgecache.client.integrations.torch_modules.attributes")
 def _restore_wrappers(module: nn.Module, wrappers: dict[str, MethodWrapper]) -> None:
     """Pickled models refer to this function by its name."""
     vars(module).update(wrappers)

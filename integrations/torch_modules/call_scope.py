@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import nn
 
+from ...compat.pickled_paths import pickled_as
 from .torch_internals import is_tracing
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ def is_recording_graph(arguments: Iterable[object]) -> bool:
     return any(isinstance(argument, torch.fx.Proxy) for argument in arguments)
 
 
+@pickled_as("edgecache.client.integrations.torch_modules.call_scope")
 class UncachedCallHook:
     """A pre-hook for a tower's first layer. Without it, code that avoids every cached method would go unreported."""
 

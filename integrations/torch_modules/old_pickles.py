@@ -7,7 +7,10 @@ from typing import Any
 
 from transformers.modeling_outputs import BaseModelOutputWithPooling
 
+from ...compat.pickled_paths import pickled_as
 
+
+@pickled_as("edgecache.client.integrations.torch_modules.old_pickles")
 class DiscardedState:
     """Stands in for a saved fingerprint, which is recomputed on first use."""
 
@@ -15,6 +18,7 @@ class DiscardedState:
         pass
 
 
+@pickled_as("edgecache.client.integrations.torch_modules.old_pickles")
 @dataclass
 class ImageFeatures(BaseModelOutputWithPooling):
     """The output type that cached models used to return."""

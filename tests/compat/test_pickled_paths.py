@@ -9,7 +9,8 @@ from importlib import import_module
 import edgecache
 import pytest
 import torch
-from edgecache.compat.pickled_paths import MOVED
+from edgecache.compat.pickled_paths import FIXED, MOVED
+from edgecache.integrations.packing import CachedResult, pack, unpack
 
 from tests.system.releases import ARCHIVES, since
 
@@ -24,14 +25,31 @@ def resolve(path):
     return getattr(import_module(module), name)
 
 
+@pytest.mark.parametrize("fixed", FIXED)
+def test_definition_is_pickled_by_its_fixed_path(fixed):
+    definition = resolve(FIXED[fixed])
+    assert f"{definition.__module__}.{definition.__qualname__}" == f"edgecache.{fixed}"
+    assert pickle.loads(pickle.dumps(definition)) is definition  # noqa: S301
+
+
 @pytest.mark.parametrize("old", MOVED)
 def test_moved_path_resolves_to_the_current_object(old):
     assert resolve(old) is resolve(MOVED[old])
 
 
-def test_other_old_paths_are_gone():
+@pytest.mark.parametrize("module", ["node.client.client", "client.integrations.packing", "client.pipeline"])
+def test_other_old_paths_are_gone(module):
     with pytest.raises(ModuleNotFoundError):
-        import_module("edgecache.node.client.client")
+        import_module(f"edgecache.{module}")
+
+
+def test_fixed_module_has_only_the_names_in_pickles():
+    assert not hasattr(import_module("edgecache.client.integrations.model_cache"), "ModelCache")
+
+
+def test_stored_result_finds_a_type_by_its_fixed_path():
+    info = edgecache.CacheInfo(1, 2, 0.5, {})
+    assert unpack(pack(CachedResult(info, 1.0))).value == info
 
 
 @pytest.mark.parametrize("release", since("09a2fa1"))

@@ -19,6 +19,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from ....compat.pickled_paths import pickled_as
 from ....protocol.errors import InvalidValue
 from ...defaults import PROMISE as PROMISE
 from .distance import Thumbnail
@@ -74,6 +75,7 @@ class ThresholdDecision:
     """Whether the frame is reusable but should be encoded as a spot check."""
 
 
+@pickled_as("edgecache.client.video.frame_reuse.policy")
 @dataclass(frozen=True, slots=True)
 class ReuseStats:
     """A stream's frame counts and the results of its spot checks."""
