@@ -14,6 +14,7 @@ from edgecache.integrations.programs.tally import Tally
 
 from tests import forks
 from tests.system.nodes import CLIENT, Nodes
+from tests.system.releases import extract_release
 
 pytestmark = pytest.mark.slow
 
@@ -312,6 +313,16 @@ def test_environment_without_edgecache_says_so_once_and_runs(run, tmp_path):
     assert (done.returncode, done.stdout) == (0, "answered\n" * 2)
     reason = f"edgecache is not installed for '{python}'"
     assert done.stderr == f"edgecache: running uncached: {reason}\nedgecache: nothing was cached: {reason}\n"
+
+
+def test_environment_with_0_12_0_but_no_path_file_gives_the_upgrade_step(run, tmp_path):
+    venv.create(tmp_path / "old", symlinks=True)
+    python = tmp_path / "old" / "bin" / "python"
+    (packages,) = tmp_path.glob("old/lib/*/site-packages")
+    (packages / "release.pth").write_text(extract_release("53cd0bf", tmp_path)["PYTHONPATH"])
+    done = run(python, "-c", CHAT)
+    assert (done.returncode, done.stdout) == (0, "answered\n")
+    assert f"too old for '{python}'; use that Python's pip to install the same release" in done.stderr
 
 
 def test_failure_to_cache_does_not_fail_the_program(run, url):
