@@ -30,6 +30,12 @@ from tests.system.nodes import until
 ROOT = Path(__file__).parents[3]
 COMMAND_TIMEOUT_S = 180.0
 DISK_BYTES = 400 * 1024 * 1024
+# The installed launcher would not do for a device that has 0.12.0, whose command is inside `client`.
+LAUNCHER = f"""#!{sys.executable}
+import importlib, pathlib, edgecache
+package = "cli" if pathlib.Path(edgecache.__file__).with_name("cli").is_dir() else "client.cli"
+raise SystemExit(importlib.import_module(f"edgecache.{{package}}.start").client_main())
+"""
 
 
 def guide(page, start):
@@ -56,7 +62,7 @@ class Device:
         self.environment = {key: value for key, value in os.environ.items() if not key.startswith(("EDGECACHE", "XDG"))}
         self.environment |= {
             "HOME": str(self.home),
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PATH": f"{site.directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": f"{site.directory / 'python'}:{ROOT}",
             "HF_HUB_CACHE": str(self.home / "models"),
             "HF_HUB_OFFLINE": "1",
@@ -138,6 +144,9 @@ class Site:
         self.models = None
         """A directory of downloaded models for the devices that are added from now on, which cannot reach the Hub."""
         (directory / "photos").mkdir()
+        (directory / "bin").mkdir()
+        (directory / "bin" / "edgecache").write_text(LAUNCHER)
+        (directory / "bin" / "edgecache").chmod(0o755)
         (directory / "python").mkdir()
         (directory / "python" / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")
 
