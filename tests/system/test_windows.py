@@ -23,7 +23,7 @@ pytestmark = [
 # The command, with the spelling of paths that release 0.6.0 had.
 OLD_CLIENT = f"""
 import os, pathlib
-from edgecache.cli import file_labels
+from edgecache.cli.indexing import file_labels
 file_labels.quote_path = lambda path: pathlib.Path(os.path.abspath(path)).as_uri().removeprefix("file://")
 {CLIENT}
 """
