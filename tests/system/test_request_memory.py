@@ -81,6 +81,7 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "oversized import": (IMPORT, lambda: bytes(48 * MIB), 413),
     "oversized label": (LABEL, lambda: bytes(PHOTO_BYTES), 413),
     "label": (LABEL, lambda: json.dumps({"name": "x" * 1024}).encode(), 204),
+    "oversized batch of labels": (BATCH.replace("Get", "Label"), lambda: bytes(PHOTO_BYTES), 413),
     "oversized report of an origin": ("POST /v1/origins", lambda: bytes(PHOTO_BYTES), 413),
     "oversized report of reuse": ("POST /v1/stats/reused", lambda: bytes(PHOTO_BYTES), 413),
     "oversized invalidation": (INVALIDATE, lambda: bytes(PHOTO_BYTES), 413),
