@@ -34,3 +34,8 @@ def test_verdict_that_outlasts_a_loss_is_caught(condition, monkeypatch):
     monkeypatch.setattr(KnownMembers, "record_loss", lambda self: None)
     with pytest.raises(InvariantViolation, match="claims to be complete"):
         check_condition(condition, 0)
+
+
+@pytest.mark.parametrize("seed", [980483645, 980483647])
+def test_member_misses_a_stopped_device_as_soon_as_it_learns_of_a_retirement(seed):
+    assert check_condition("a stop and a retirement", seed)["partial similar"]
