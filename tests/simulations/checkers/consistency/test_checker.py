@@ -236,3 +236,7 @@ def test_bucket_may_keep_only_a_last_put_that_was_lost_and_filled(change):
     if change == "is deleted":
         history.writes.append(RecordedWrite(None, 0, 4.0, 5.0, applied_at=5.0, witnesses={0}))
     assert history.find_lost_puts([None] if change == "is not filled" else [2]) == (set() if change else {1})
+
+
+def test_old_discards_of_a_visitor_cost_no_entry_when_a_new_writer_appears():
+    assert check_history(56161120, 3)["check of a settled key"]
