@@ -4,7 +4,7 @@ An imported entry is a late replica. It is stored only if no write has replaced 
 leaves no tombstone, so it also loses to a delete or put that this node has yet to learn of.
 
 A scan may have encoded and labeled the image again before the import. Its labels are then merged with the exported
-ones, and the model's output gives way to an exported put. Those are ordinary writes, since every copy must change.
+ones, and the model's output gives way to an exported put. Those leave tombstones, since every copy must change.
 """
 
 from __future__ import annotations
@@ -61,6 +61,8 @@ class _Batch:
     held: dict[bytes, bool] = field(default_factory=dict)
     """Whether each entry that the cluster now holds has gained features or labels through this request."""
     new: list[PutEntry] = field(default_factory=list)
+    lost_puts: dict[int, list[PutEntry]] = field(default_factory=dict)
+    """The exported puts that replace a model's output, by the stamp that they get."""
     live: dict[bytes, Payload] = field(default_factory=dict)
     """The cluster's features, which the label records must describe."""
     to_label: set[bytes] = field(default_factory=set)
@@ -174,20 +176,36 @@ class Importer:
         unlabeled = batch.to_merge | batch.to_label
         cached = map(batch.features.__getitem__, batch.held)
         wanted = [each.key for each in cached if each.key.digest in unlabeled or self._may_be_lost(each)]
-        for key, current in (await self._fetch(wanted)).items():
+        found = await self._fetch(wanted)
+        clock = self._writes.clock()
+        for key, current in found.items():
             if current is None:  # It has just been evicted or deleted.
                 continue
             payload = batch.features[key.digest]
-            is_lost = self._is_lost(payload, current)
-            is_changing = is_lost or key.digest in batch.to_merge
-            if is_changing and not self._is_verifiable(payload, batch.exported, batch.discards):
+            if self._is_lost(payload, current):
+                del batch.held[key.digest]
+                self._select_lost_put(batch, payload, max(clock, current.stamp))
+            elif key.digest in batch.to_merge and not self._is_verifiable(payload, batch.exported, batch.discards):
                 del batch.held[key.digest]
                 batch.result.unverifiable += 1
-            elif is_lost:
-                del batch.held[key.digest]
-                batch.new.append(PutEntry(payload.key, payload, created_s=self._creation_time(payload, batch.exported)))
             else:
                 batch.live[key.digest] = current
+
+    def _select_lost_put(self, batch: _Batch, payload: Payload, clock: int) -> None:
+        """Date an exported put at its export, but at most just after `clock`. A new stamp would undo later writes:
+
+        1. A key is put and exported, and then deleted while this node is cut off.
+        2. This node has a model's output for the key, and imports the put.
+        3. When the node reconnects, the put would beat the delete.
+
+        See `test_restored_put_loses_to_a_write_that_its_node_has_not_seen`.
+        """
+        stamp = min(max(batch.exported, payload.stamp + 1), clock + 1)
+        if stamp <= self._order.horizon or not self._is_verifiable(payload, batch.exported, batch.discards):
+            batch.result.unverifiable += 1
+            return
+        entry = PutEntry(payload.key, payload, created_s=self._creation_time(payload, batch.exported))
+        batch.lost_puts.setdefault(stamp, []).append(entry)
 
     async def _fetch(self, keys: Sequence[FeatureKey]) -> dict[FeatureKey, Payload | None]:
         """Read entries without storing them here, where they could displace the last copies of others."""
@@ -199,8 +217,11 @@ class Importer:
         return found
 
     async def _store_features(self, batch: _Batch) -> list[Payload]:
+        outcomes = await self._put(batch.new, batch.fence)
+        for stamp, entries in batch.lost_puts.items():
+            outcomes += await self._writes.put_many(entries, fence=batch.fence, is_conditional=True, stamp=stamp)
         stored = []
-        for outcome in await self._put(batch.new, batch.fence):
+        for outcome in outcomes:
             digest = outcome.payload.key.digest
             if outcome.is_overtaken:
                 batch.result.deleted += 1

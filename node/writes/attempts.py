@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from ...protocol.fences import Fence, FenceExpired
 from ..ordering.ordered_write import UNCHAINED, OrderedWrite
-from ..ordering.stamps import WRITER_BITS, WRITER_MASK
+from ..ordering.stamps import UNKNOWN_WRITER, WRITER_BITS, WRITER_MASK
 
 if TYPE_CHECKING:
     from ...protocol.messages import Applied
@@ -33,8 +33,10 @@ class WriteAttempts:
         deleted_by: str | None = None,
         *,
         is_conditional: bool = False,
+        stamp: int | None = None,
     ) -> None:
-        """A write that `is_conditional` is not repeated once it has lost."""
+        """A write that `is_conditional` is not repeated once it has lost, and neither is one with a given `stamp`."""
+        self._stamp = stamp
         self._attempts_max = 1 if is_conditional else ATTEMPTS
         self._order = order
         self._requests = requests
@@ -47,6 +49,10 @@ class WriteAttempts:
     def __iter__(self) -> Iterator[OrderedWrite]:
         """Raises `FenceExpired` if the client may have abandoned the write."""
         order, names, fence, by = self._order, self._names, self._fence, self._deleted_by
+        if self._stamp is not None:  # A writer's stamps must ascend, so this one belongs to none.
+            order.stamps.check(fence, self._wall())
+            yield OrderedWrite(names, self._stamp, UNCHAINED, by, UNKNOWN_WRITER)
+            return
         if fence and (dots := self._requests.find(fence, names if by is None else names[:1])):
             order.stamps.check(fence, self._wall())
             for dot in sorted(set(dots.values())):

@@ -262,6 +262,74 @@ async def test_put_replaces_the_fill_that_has_inherited_its_stamp(is_marked):
         assert await load(node, put) == {"present": 1}
 
 
+def replace_with_fill(node, put):
+    node.store.remove(put.key.packed)
+    node.store.put(payload().with_entry_version(node.local_writer.version_for_fill(put.key)))
+
+
+@pytest.mark.parametrize("later", [3, None])
+@in_virtual_time
+async def test_restored_put_loses_to_a_write_that_its_node_has_not_seen(later):
+    async with bare_cluster() as cluster:
+        node, other, _ = cluster.nodes
+        put = (await node.writes.put(payload(0, 2))).payload
+        exported = node.writes.clock()
+        for name in "n1", "n2":
+            cluster.network.cut("n0", name)
+        await asyncio.sleep(30)
+        await (other.writes.delete([put.key.packed]) if later is None else other.writes.put(payload(0, later)))
+        await asyncio.sleep(30)
+        replace_with_fill(node, put)
+        assert await load(node, put, exported=exported) == {"stored": 1}
+        assert node.store.peek(put.key.packed).has_features_of(put)
+        cluster.network.heal()
+        await asyncio.sleep(60)
+        assert await read_everywhere(cluster, put.key) == {later}
+
+
+@in_virtual_time
+async def test_member_that_was_away_drops_its_fills_for_the_puts_of_each_backup():
+    async with bare_cluster() as cluster:
+        node, backups = cluster.nodes[0], []
+        for number in range(2):
+            backups.append(((await node.writes.put(payload(number, 2))).payload, node.writes.clock()))
+            await asyncio.sleep(1)
+        for put, exported in reversed(backups):
+            for each in cluster.nodes:
+                replace_with_fill(each, put)
+            for name in "n0", "n1":
+                cluster.network.cut("n2", name)
+            await asyncio.sleep(30)
+            assert await load(node, put, exported=exported) == {"stored": 1}
+            cluster.network.heal()
+            await asyncio.sleep(60)
+            assert await read_everywhere(cluster, put.key) == {2}
+
+
+@in_virtual_time
+async def test_restored_put_from_a_clock_that_is_ahead_does_not_advance_this_one():
+    async with bare_cluster() as cluster:
+        node, put = cluster.nodes[0], payload(0, 2).with_stamp(2**52)
+        await load(node, payload())
+        assert await load(node, put, exported=put.stamp) == {"stored": 1}
+        assert await read_everywhere(cluster, put.key) == {2}
+        assert node.writes.lead() < STAMPS_PER_S
+
+
+@in_virtual_time
+async def test_put_is_not_restored_once_later_writes_of_any_encoder_are_forgotten():
+    async with bare_cluster(1, tombstones_max=64) as cluster:
+        (node,) = cluster.nodes
+        exported = node.writes.clock()
+        await load(node, payload())
+        await asyncio.sleep(1)
+        for number in range(640):
+            await node.writes.put(payload(number, encoder=EncoderIdentity.declared("other", "1")))
+        await cluster.wait_until(lambda: node.order.horizon > exported)
+        assert await load(node, payload(0, 2).with_stamp(exported - 1), exported=exported) == {"unverifiable": 1}
+        assert await read_everywhere(cluster, payload().key) == {1}
+
+
 @in_virtual_time
 async def test_exported_fill_replaces_nothing_although_it_has_a_stamp():
     async with bare_cluster(1) as cluster:
