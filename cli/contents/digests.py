@@ -20,7 +20,7 @@ from ...client.core.references import expand_short_digests
 from ...client.core.related_digests import find_related_digests
 from ...client.images.files import STANDARD_INPUT, find_images, has_image_extension, is_file
 from ...client.models import BatchResult, FeatureLocation
-from ...common.concurrency_window import IN_FLIGHT_MIN, SlidingWindow
+from ...common.concurrency_window import IN_FLIGHT_MIN
 from ...common.escaping import escape_controls
 from ...common.skipped_files import SkippedFiles
 from ...protocol.errors import InvalidValue
@@ -321,13 +321,10 @@ async def _delete_all(
     retry = RetryPolicy(cache)
     selection = {"encoder": arguments.encoder, "version": arguments.version}
 
-    async def find_related(name: str) -> tuple[str, list[bytes]]:
-        return name, await asyncio.to_thread(find_related_digests, name, cluster)
-
     for names in batches(list(targets), batch_size):
         groups = {name: [parse_digest(digest)] for name in names if (digest := targets[name])}
-        async for name, related in SlidingWindow().map(find_related, list(filter(is_file, groups))):
-            groups[name] += related
+        for name in filter(is_file, groups):  # Decoding ten 12-megapixel photographs at once took 1.2 GB.
+            groups[name] += await asyncio.to_thread(find_related_digests, name, cluster)
         digests = list(chain.from_iterable(groups.values()))
         hidden: set[bytes] = set()
         settled = await send_batches(retry, digests, partial(delete_batch, core, **selection, hidden=hidden))

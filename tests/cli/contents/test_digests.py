@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest.mock import AsyncMock
@@ -169,3 +170,18 @@ async def test_miss_names_the_member_that_is_away(run: Run, cluster, node: Local
     status, _, errors = await run(command, MISSING)
     assert (status, errors.count("cannot be reached: kitchen. Start kitchen."), "not found" in errors) == (1, 1, False)
     assert (await run("get", STORED[0]))[::2] == (0, "")
+
+
+async def test_rm_decodes_one_file_at_a_time(run, monkeypatch):
+    decoding, counts = set(), []
+
+    def decode(path, cluster):
+        decoding.add(path)
+        time.sleep(0.02)
+        counts.append(len(decoding))
+        decoding.remove(path)
+        return []
+
+    monkeypatch.setattr(client_digests, "find_related_digests", decode)
+    assert (await run("rm", "1.jpg", "2.jpg", "3.jpg"))[0] == 0
+    assert counts == [1, 1, 1]
