@@ -33,5 +33,6 @@ async def choose_url(arguments: argparse.Namespace) -> str:
         if has_entries and not autostart.is_serving():
             await autostart.Autostart(keeps_budget=True).start()  # Looking at the cache must not shrink it.
     elif mentions_private_node:
-        say(f"edgecache: your private node has separate entries; repeat with --url {private_node.URL}", sys.stderr)
+        hint = f"only if you meant your private node, whose entries are separate, repeat with --url {private_node.URL}"
+        say(f"edgecache: {hint}", sys.stderr)
     return url or DefaultUrl(DEFAULT_URL)

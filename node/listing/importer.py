@@ -22,7 +22,7 @@ from ...protocol.listing import ImportResult, is_put_lost
 from ...protocol.messages import UNSAVED
 from ...protocol.payload import ORDERED_STAMP_MIN
 from ..lookup.results import LookupScope
-from ..ordering.stamps import StampVector
+from ..ordering.stamps import UNKNOWN_WRITER, StampVector
 from ..peers.inconclusive import InconclusiveMiss
 from ..search.label_store import ExportedLabels
 from ..writes.batches import PutEntry, PutResult
@@ -254,12 +254,19 @@ class Importer:
         return payload.is_put and self._order.stamp_of(payload.key) <= payload.stamp
 
     def _is_lost(self, payload: Payload, current: Payload) -> bool:
-        """Return whether `current` is a model's output that has taken the place of the exported put `payload`.
+        """Return whether a model's output or an older backup's put has taken the place of the exported put `payload`.
 
         One write has one value, so another with its stamp is a fill, even if 0.12.0 has not marked it as one.
         """
         is_fill = not current.is_put or 0 < current.stamp == payload.stamp
-        return is_fill and self._may_be_lost(payload) and is_put_lost(payload, current)
+        is_replaceable = is_fill or self._is_restored_before(payload, current)
+        return is_replaceable and self._may_be_lost(payload) and is_put_lost(payload, current)
+
+    def _is_restored_before(self, payload: Payload, current: Payload) -> bool:
+        """Return whether an import has dated `current` before `payload`. A clock that is behind dates too early."""
+        tombstones, key = self._order.tombstones, payload.key.packed
+        is_dated = 0 < current.stamp == tombstones.get(key) and tombstones.writer_of(key) == UNKNOWN_WRITER
+        return is_dated and current.stamp < payload.stamp <= self._writes.clock()
 
     async def _renew_labels(self, features: Sequence[Payload]) -> None:
         """Renew the records that `features` had before this import put them."""

@@ -306,6 +306,18 @@ async def test_member_that_was_away_drops_its_fills_for_the_puts_of_each_backup(
             assert await read_everywhere(cluster, put.key) == {2}
 
 
+@pytest.mark.parametrize("order", [(2, 3), (3, 2)])
+@in_virtual_time
+async def test_put_of_the_newer_backup_replaces_a_fill_in_either_order(order):
+    async with bare_cluster() as cluster:
+        node = cluster.nodes[0]
+        await load(node, payload())
+        for value in order:
+            stamp = node.writes.clock() - (10 - value) * STAMPS_PER_S
+            await load(node, payload(0, value).with_stamp(stamp), exported=stamp + 5)
+        assert await read_everywhere(cluster, payload().key) == {3}
+
+
 @in_virtual_time
 async def test_restored_put_from_a_clock_that_is_ahead_does_not_advance_this_one():
     async with bare_cluster() as cluster:
