@@ -11,6 +11,8 @@ from edgecache.node.peers.replication.handover import Handover
 from edgecache.node.ring.ring import Ring
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import FeatureKey, digest_of
+from edgecache.simulations.cluster import Cluster
+from edgecache.simulations.machines.links import parse_link
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
 from tests.cluster import LocalCluster, LocalNode
@@ -89,6 +91,21 @@ async def test_skipped_replication_is_delivered_later(monkeypatch: pytest.Monkey
         assert entry_counts([peer]) == [0]
         await asyncio.sleep(12)
         assert entry_counts([peer]) == [1]
+
+
+@in_virtual_time
+async def test_request_does_not_wait_for_every_background_replica_on_a_slow_link():
+    async with Cluster(2, encoder=lambda index: None, link=lambda index: parse_link("wifi:mbit=0.4")) as cluster:
+        node, peer = cluster.nodes
+        features = np.random.default_rng(0).normal(size=(32, 1024)).astype(np.float32)
+        entries = [payloads.encode(features, each.key) for each in PAYLOADS]
+        for payload in entries:
+            await node.replicator.replicate_in_background([payload], now(), 0.1)
+        started = now()
+        assert await node.peer_selector.has(peer.id, [bytes(64)], 30.0) == set()
+        assert now() - started < 3
+        await asyncio.sleep(30)
+        assert entry_counts([peer]) == [len(entries)]
 
 
 @in_virtual_time
