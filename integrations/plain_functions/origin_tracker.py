@@ -217,9 +217,11 @@ class CallOrigin:
             if not is_memo or len(after.weights) > len(before.weights):
                 self.loaded = after
         self._reading = after
+        may_initialize = bool(changed) or self.loaded is not None or after.loads != before.loads
+        reason = self._explain_draws(may_initialize=may_initialize)  # This also ends the tracing of a first call.
         if changed:
             return _explain_change(min(changed), before, after)
-        return self._explain_draws(may_initialize=self.loaded is not None or after.loads != before.loads)
+        return reason
 
     def _explain_draws(self, *, may_initialize: bool) -> str | None:
         """Return why a call that has drawn random numbers is not stored. torch draws some for each new layer."""

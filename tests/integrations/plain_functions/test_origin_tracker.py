@@ -315,3 +315,17 @@ def test_hidden_draw_is_not_blamed_on_another_thread(source):
         pool.submit(int).result()
         embed = load(source, 0, FakeClient())
         assert len({embed(1) for _ in range(3)}) == 3
+
+
+def test_function_that_keeps_state_is_traced_only_in_its_first_call():
+    source = """
+        total = [0]
+        @cached
+        def embed(x):
+            total[0] += x
+            return total[0], sys.getprofile() is not None
+    """
+    embed = load(source, 0, FakeClient())
+    with ThreadPoolExecutor(1) as pool:
+        results = list(pool.map(embed, [1, 2, 3]))
+    assert results[1:] == [(3, False), (6, False)]
