@@ -7,7 +7,6 @@ compare is computed only for a new checksum. Its seed is secret, so that crafted
 from __future__ import annotations
 
 import functools
-import mmap
 import os
 import re
 import secrets
@@ -27,12 +26,14 @@ from .origin import REVISED
 
 MODEL_FILES_MAX: Final = 64
 CHECKSUMS_MAX: Final = 4096
+SCAN_BYTES: Final = 1024 * 1024
 _WEIGHT_SUFFIXES: Final = (
     ".bin", ".ckpt", ".gguf", ".h5", ".joblib", ".keras", ".npy", ".npz", ".onnx", ".pb", ".pkl", ".pt", ".pth",
     ".safetensors", ".tflite",
 )  # fmt: skip
 # In an ONNX file, this precedes the name of a file that holds weights. The group is its length, as a varint.
 _LOCATION: Final = re.compile(rb"\n\x08location\x12([\x80-\xff]?[\x01-\x7f])")
+_LOCATION_BYTES_MAX: Final = 13 + 2**14  # With the longest name that two bytes of a varint allow.
 _SEED: Final = secrets.randbits(64)
 
 _mapped: dict[int, tuple[object, str]] = {}  # A file's state and the digest of its array, by the ID of that array.
@@ -64,13 +65,17 @@ def list_weight_files(path: str, state: Hashable) -> list[str]:
 
 @functools.lru_cache(MODEL_FILES_MAX)
 def _list_external_data(path: str, _state: Hashable) -> list[str]:
-    if not os.path.isfile(path) or not os.path.getsize(path):  # An empty file cannot be mapped.
+    if not os.path.isfile(path):
         return []
     names = set()
-    with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        for end, length in [(match.end(), match[1]) for match in _LOCATION.finditer(data)]:
-            size_bytes = sum((byte & 0x7F) << 7 * index for index, byte in enumerate(length))
-            names.add(os.fsdecode(data[end : end + size_bytes]))
+    data = b""
+    with open(path, "rb") as file:  # Mapping it would add the model's size to the process's resident memory.
+        while chunk := file.read(SCAN_BYTES):
+            data = data[-_LOCATION_BYTES_MAX:] + chunk
+            for match in _LOCATION.finditer(data):
+                end = match.end() + sum((byte & 0x7F) << 7 * index for index, byte in enumerate(match[1]))
+                if end <= len(data):
+                    names.add(os.fsdecode(data[match.end() : end]))
     return sorted(names)
 
 
