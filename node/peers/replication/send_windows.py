@@ -31,9 +31,10 @@ class _Queue:
 
     sending: list[_Transfer] = field(default_factory=list)
     waiting: deque[_Transfer] = field(default_factory=deque)
+    window_bytes: int = WINDOW_BYTES
 
     def has_room(self) -> bool:
-        return sum(transfer.nbytes for transfer in self.sending) < WINDOW_BYTES
+        return sum(transfer.nbytes for transfer in self.sending) < self.window_bytes
 
 
 class SendWindows:
@@ -57,7 +58,7 @@ class SendWindows:
             yield
         finally:
             if transfer.may_start.is_set():
-                queue.sending.remove(transfer)
+                self._finish(queue, transfer)
             else:
                 queue.waiting.remove(transfer)
             while queue.waiting and queue.has_room():
@@ -69,3 +70,11 @@ class SendWindows:
         transfer.started_at = self._now()
         transfer.may_start.set()
         queue.sending.append(transfer)
+
+    def _finish(self, queue: _Queue, transfer: _Transfer) -> None:
+        """Widen the window as in TCP's slow start. Otherwise, a steady stream would keep a recovered link limited."""
+        queue.sending.remove(transfer)
+        if queue.waiting and self._now() < transfer.started_at + BACKLOG_S:
+            queue.window_bytes += transfer.nbytes
+        else:
+            queue.window_bytes = WINDOW_BYTES

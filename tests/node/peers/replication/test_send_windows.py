@@ -45,3 +45,11 @@ async def test_canceled_transfers_give_up_their_places():
     sending.cancel()
     assert await last == 4
     assert await send(0, 1) == 64
+
+
+@in_virtual_time
+async def test_connection_that_has_recovered_catches_up_with_a_steady_stream():
+    send = Sender().send
+    delays_s = [1 + number / 50 for number in range(200)]
+    starts = await asyncio.gather(send(0, 2), *(send(delay_s, 0.1) for delay_s in delays_s))
+    assert starts[-50:] == [round(delay_s, 2) for delay_s in delays_s[-50:]]
