@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from ...protocol.labels import LabelQuery
     from ...protocol.payload import Payload
     from ..discovery.node_id import NodeId
+    from ..ordering.write_order import WriteOrder
     from ..peers.peer_client import PeerClient
     from ..peers.reachability import Reachability
     from ..validity.admission import ValidityChecker
@@ -162,10 +163,13 @@ class ClusterLister:
             order.clears.register(each)  # The snapshot must see their clears.
         with Snapshot(order, partial(_is_requested, request)) as snapshot:
             responses, stop = await self._query(request, added_since, page)
-            if missed := _find_missed(snapshot, responses, encoder, stop):
+            if missed := _find_missed(order, snapshot, responses, encoder, stop):
                 stop = await self._query_again(missed, replace(request, stop=stop), responses, added_since, page)
-                missed = _find_missed(snapshot, responses, encoder, stop)
+                missed = _find_missed(order, snapshot, responses, encoder, stop)
                 self._name_holders({key: stamp for key, stamp in missed.items() if stamp != _NO_ROW}, page)
+                for node, rows in responses.items():  # The key lists do not show a new key yet.
+                    if any(row.digest + encoder.digest in missed for row in rows.features):
+                        page.unanswered[node] = self._name_of(node)
         stop = min(stop, snapshot.stop)
         entries, unlisted, end = merge_rows(responses, encoder, stop, snapshot.stamp_of, order.last_delete, where)
         if prefixes := set(page.prefixes):
@@ -335,13 +339,19 @@ def _is_requested(request: messages.ListEntries, key: bytes) -> bool:
 
 
 def _find_missed(
-    snapshot: Snapshot, responses: Mapping[NodeId, Rows], encoder: EncoderIdentity, stop: int
+    order: WriteOrder, snapshot: Snapshot, responses: Mapping[NodeId, Rows], encoder: EncoderIdentity, stop: int
 ) -> dict[bytes, int]:
-    """Return the keys before `stop` that were put during `snapshot` and have no valid row.
+    """Return the keys before `stop` that were put and have no valid row.
 
-    Each comes with the stamp of its superseded row, or with `_NO_ROW`, as for a new key or a text.
+    Each comes with the stamp of its superseded row, or with `_NO_ROW`, as for a new key or a text. The put may precede
+    `snapshot`, because the tombstone of a key that its coordinator takes for new does not wait for the replicas.
     """
-    keys = [key for key in snapshot.written if position_of(key[:DIGEST_BYTES]) < stop]
+    written = set(snapshot.written)
+    for rows in responses.values() if len(order.tombstones) else ():
+        for row in rows.features:
+            if row.digest and order.is_overwritten(key := row.digest + encoder.digest, row.stamp):
+                written.add(key)
+    keys = [key for key in written if position_of(key[:DIGEST_BYTES]) < stop]
     if not keys:
         return {}
     stamps = find_newest_stamps(keys, responses.values(), encoder.digest)

@@ -322,6 +322,27 @@ async def test_entry_that_an_overwrite_moves_to_a_member_that_has_responded_is_l
         assert (keys_of([page]), page.unanswered) == ([payload(1).key.packed], {})
 
 
+@pytest.mark.parametrize("arrives", [True, False])
+@in_virtual_time
+async def test_entry_whose_tombstone_has_outrun_its_new_value_is_listed_or_reported(arrives):
+    async with bare_cluster(2) as cluster:
+        node, peer = cluster.nodes
+        key, stamp = payload(1).key.packed, node.writes.clock()
+        peer.store.put(payload(1))
+        node.order.record([(key, stamp, 1)])
+        list_entries = node.peers.list_entries
+
+        async def ask_before_the_value_arrives(*arguments):
+            rows = await list_entries(*arguments)
+            if arrives:
+                peer.store.put(payload(1, value=2).with_stamp(stamp))
+            return rows
+
+        node.peers.list_entries = ask_before_the_value_arrives
+        page = await node.lister.list_page([MINE], Cursor(1), 10)
+        assert (keys_of([page]), list(page.unanswered)) == (([key], []) if arrives else ([], [peer.id]))
+
+
 @in_virtual_time
 async def test_entry_that_an_overwrite_moves_before_its_page_is_read_is_exported():
     async with bare_cluster(2) as cluster:
