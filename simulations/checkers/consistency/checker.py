@@ -34,6 +34,8 @@ from .workload import IDLE_KEYS, KEYS, MODEL, Workload
 SETTLE_S = 60.0
 SMALL_QUEUE = 4
 DISK_WRITE_S = 0.002  # Otherwise, a crash would almost never fall between two steps of a durable put.
+# By the seed modulo 5. Only these faults can lose a durable value or push stamps ahead, and too few seeds draw them.
+FIRST_FAULTS = {2: "full restart", 3: "failing writes"}
 
 
 def check_history(seed: int, rounds: int = 3, faults: Sequence[str] = FAULTS) -> dict[str, int]:
@@ -121,9 +123,9 @@ class HistoryChecker:
                 load = spawn(workload.generate())
                 await asyncio.sleep(3)
                 chosen = self._rng.sample(names, min(len(names), self._rng.randint(1, 2)))
-                # Only a full restart can lose a durable value, and too few seeds would draw one.
-                if number == 0 and self._seed % 5 == 2 and "full restart" in set(names).difference(chosen):
-                    chosen[0] = "full restart"
+                first = FIRST_FAULTS.get(self._seed % 5, "")
+                if number == 0 and first in set(names).difference(chosen):
+                    chosen[0] = first
                 await asyncio.gather(*map(faults.inject, chosen))
                 await asyncio.sleep(self._rng.uniform(0, 8))
                 load.cancel()
