@@ -76,7 +76,10 @@ class FileProtector:
         #   2. This node evicts its copy, because the replica lists the key.
         #   3. The replica evicts the features like any frame.
         # See `test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_protection`.
-        for key in set(keys).difference(*held):
+        confirmed = set()
+        for node, protected in zip(batches, held, strict=True):  # A substitute's copy becomes spare just as this one.
+            confirmed.update(key for key in protected if node in self._selector.replicas_of(key))
+        for key in set(keys).difference(confirmed):
             self._placement.pin(key)
             if key not in self._store:  # It may have been evicted during the wait.
                 missing.add(key)

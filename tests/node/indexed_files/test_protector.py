@@ -6,6 +6,8 @@ import pytest
 from edgecache.node.directory.directory_sync import DirectorySync
 from edgecache.node.indexed_files import protector
 from edgecache.node.indexed_files.protector import FileProtector
+from edgecache.node.peers.replication.placement import PIN_S
+from edgecache.node.tiers.tier import Role
 from edgecache.protocol.label_records import pack_pruned_record, pack_record, record_key
 from edgecache.protocol.listing import join_frames
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -95,6 +97,27 @@ async def test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_pro
             replica.store.evict(key_of(number).packed)
         await asyncio.sleep(NOTICE_S)
         assert select_kept(fleet, [number], 2) == [number]
+
+
+@in_virtual_time
+async def test_new_file_is_not_spare_if_only_a_substitute_has_confirmed_its_protection():
+    async with running(4) as fleet:
+        node, *others = fleet.cluster.nodes
+        number = next(n for n in FILES if node.id not in node.ring().replicas_of(key_of(n).packed))
+        key = key_of(number).packed
+        replicas = [each for each in others if each.id in node.ring().replicas_of(key)]
+        for each in fleet.cluster.nodes:
+            each.store.put(features_of(number))
+        await asyncio.sleep(8)
+        for replica in replicas:
+            fleet.cluster.network.slow_down(replica.name, 0.3)
+        assert await node.library.protector.protect([key]) == set()
+        for replica in replicas:
+            fleet.cluster.network.slow_down(replica.name, 0.0)
+        await asyncio.sleep(5)
+        assert node.placement.role_of(key) is Role.COPY
+        await asyncio.sleep(PIN_S)
+        assert node.placement.role_of(key) is Role.SPARE
 
 
 @in_virtual_time
