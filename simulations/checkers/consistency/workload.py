@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ....common.tasks import TaskSet
 from ....node.ordering.stamps import WRITER_BITS, is_delete_writer
 from ....node.peers.inconclusive import InconclusiveMiss
-from ....node.validity.versions.errors import StaleVersion
+from ....node.validity.versions.errors import StaleVersion, UnknownEncoder
 from ....node.writes.batches import PutEntry
 from ....node.writes.errors import NotSaved, WriteTooSlow
 from ....protocol.errors import EncoderUnavailable
@@ -315,9 +315,17 @@ class Workload:
             self._refusal.end()
 
     async def _keep_only(self, selected: EncoderIdentity, node: Node, fence: Fence | None) -> bool:
-        for encoder in MODEL, RETRAINED:
-            node.versions.registry.register(encoder)
-        await node.invalidator.invalidate(MODEL.name, selected.version_with(8), immediately=True, fence=fence)
+        async def invalidate() -> None:
+            for encoder in MODEL, RETRAINED:
+                node.versions.registry.register(encoder)
+            await node.invalidator.invalidate(MODEL.name, selected.version_with(8), immediately=True, fence=fence)
+
+        try:
+            await invalidate()
+        except UnknownEncoder:
+            if selected != RETRAINED:
+                raise
+            await invalidate()  # No device runs those weights, so a member may have retired them during the request.
         return False
 
     async def settle_refusal(self) -> None:
