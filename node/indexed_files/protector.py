@@ -76,7 +76,7 @@ class FileProtector:
         #   2. This node evicts its copy, because the replica lists the key.
         #   3. The replica evicts the features like any frame.
         # See `test_new_file_stays_on_its_node_while_no_replica_has_confirmed_its_protection`.
-        confirmed = set()
+        confirmed: set[bytes] = set()
         for node, protected in zip(batches, held, strict=True):  # A substitute's copy becomes spare just as this one.
             confirmed.update(key for key in protected if node in self._selector.replicas_of(key))
         for key in set(keys).difference(confirmed):
