@@ -8,6 +8,7 @@ import sys
 import venv
 
 import pytest
+import typing_extensions
 from edgecache.cli.programs.run import format_summary
 from edgecache.integrations.programs.hook.sitecustomize import SEARCHES_IN_A_ROW_MAX
 from edgecache.integrations.programs.tally import Tally
@@ -319,6 +320,7 @@ def test_environment_with_0_12_0_but_no_path_file_gives_the_upgrade_step(run, tm
     venv.create(tmp_path / "old", symlinks=True)
     python = tmp_path / "old" / "bin" / "python"
     (packages,) = tmp_path.glob("old/lib/*/site-packages")
+    (packages / "typing_extensions.py").symlink_to(typing_extensions.__file__)  # Its dependency on Python 3.10.
     (packages / "release.pth").write_text(extract_release("53cd0bf", tmp_path)["PYTHONPATH"])
     done = run(python, "-c", CHAT)
     assert (done.returncode, done.stdout) == (0, "answered\n")
