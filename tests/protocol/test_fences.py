@@ -101,6 +101,13 @@ def test_write_beside_a_wrong_clock_gets_a_whole_window(lead, was_late):
     assert clock.fence(1, 100.0, was_late=was_late).ceiling == NOW + WINDOW_S * STAMPS_PER_S
 
 
+def test_idle_client_does_not_restore_a_lead_that_has_passed():
+    clock = WriteClock(random.Random(0))
+    clock.record_clock(NOW + 60 * STAMPS_PER_S, 100.0, 60 * STAMPS_PER_S)
+    clock.abandon(clock.fence(1, 200.0), 200.0)
+    assert clock.fence(2, 200.0).floor == NOW + (100 + WINDOW_S) * STAMPS_PER_S
+
+
 def test_reading_a_clock_that_is_far_behind_delays_a_write_by_at_most_one_window():
     clock = new_clock()
     fence = clock.fence(1, 100.0)
