@@ -52,7 +52,8 @@ class Answer(NamedTuple):
 
 def load_guide(url, home):
     """Run the guide's two examples of `cached`, except for the question. Without `url`, `cached` does nothing."""
-    _, first, native, *_ = re.findall(r"^```python\n(.*?)^```", (DOCS / "vlm.md").read_text(), re.M | re.S)
+    blocks = re.findall(r"^```python\n(.*?)^```", (DOCS / "vlm.md").read_text(), re.M | re.S)
+    first, native = (next(block for block in blocks if text in block) for text in ("def ask(", 'runtime="native"'))
     code = ast.Module(ast.parse(first).body[:-1] + ast.parse(native).body, [])
     become_new_user(home)
     if url:
