@@ -49,7 +49,7 @@ MEMBER_WORK_S, MEMBER_TIMEOUT_S = 1.0, 5.0
 # A page is returned after this time even if it is empty, as it may be with a filter.
 PAGE_S = 1.0
 CONCURRENT_MEMBERS_MAX = 64
-# How often all members are asked for the payloads that their holders no longer have.
+# How often all members are asked for the rows or payloads that an overwrite has superseded.
 SEARCHES_MAX = 2
 _NO_ROW = -1
 
@@ -163,10 +163,14 @@ class ClusterLister:
             order.clears.register(each)  # The snapshot must see their clears.
         with Snapshot(order, partial(_is_requested, request)) as snapshot:
             responses, stop = await self._query(request, added_since, page)
-            if missed := _find_missed(order, snapshot, responses, encoder, stop):
-                stop = await self._query_again(missed, replace(request, stop=stop), responses, added_since, page)
-                missed = _find_missed(order, snapshot, responses, encoder, stop)
-                self._name_holders({key: stamp for key, stamp in missed.items() if stamp != _NO_ROW}, page)
+            missed = _find_missed(order, snapshot, responses, encoder, stop)
+            for _ in range(SEARCHES_MAX):  # A catch-up can supersede another row while the query is repeated.
+                if missed:
+                    stop = await self._query_again(missed, replace(request, stop=stop), responses, added_since, page)
+                    found = _find_missed(order, snapshot, responses, encoder, stop)
+                    missed = {key: stamp for key, stamp in found.items() if stamp != _NO_ROW}
+            if missed:
+                self._name_holders(missed, page)
                 for node, rows in responses.items():  # The key lists do not show a new key yet.
                     if any(row.digest + encoder.digest in missed for row in rows.features):
                         page.unanswered[node] = self._name_of(node)
