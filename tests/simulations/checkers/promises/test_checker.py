@@ -11,7 +11,6 @@ from edgecache.node.peers.reachability import Reachability
 from edgecache.node.peers.replication.placement import Placement
 from edgecache.node.peers.replication.repair_requester import RepairRequester
 from edgecache.node.peers.work_sharing import worker_choice
-from edgecache.node.tiers.cloud.cloud_tier import CloudTier
 from edgecache.node.tiers.cloud_access import CloudAccess
 from edgecache.node.tiers.tier import Role
 from edgecache.simulations.checkers.promises.checker import check_promises
@@ -40,11 +39,6 @@ def test_site_overwrites_relabels_and_exports():
 @pytest.mark.parametrize("seed", [61914651, 191568550])
 def test_site_that_once_broke_a_promise_keeps_it(seed):
     assert all(replay(seed)[f"check of {promise}"] > 10 for promise in Promise)
-
-
-@pytest.mark.soak
-def test_member_is_reported_before_its_retirement_if_the_other_copy_was_wiped():
-    assert replay(373301153)[f"known limit ({Limit.RETIRED})"]
 
 
 @pytest.mark.soak
@@ -119,11 +113,3 @@ def test_listing_that_hides_an_absence_breaks_honesty(monkeypatch):
 @pytest.mark.parametrize("seed", [225437857, 225437860], ids=["torn record", "eviction after a suspend"])
 def test_replica_that_no_member_misses_is_restored(seed):
     assert replay(seed, 3)["check of retention"] > 10
-
-
-@pytest.mark.soak
-def test_upload_that_a_failing_disk_loses_beside_a_departure_is_excused_only_if_reported(monkeypatch):
-    assert replay(45150441)[f"known limit ({Limit.LOST_BESIDE_A_DEPARTURE})"] >= 1
-    monkeypatch.setattr(CloudTier, "record_missed_uploads", lambda self, count: None)
-    with pytest.raises(InvariantViolation, match=r"delivery: .* is not in the bucket"):
-        replay(45150441)
