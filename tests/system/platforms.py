@@ -46,6 +46,7 @@ class Sys(types.ModuleType):
     def platform(self):  # Libraries must keep using their Linux code.
         return name if sys._getframe(1).f_globals.get("__name__", "").startswith("edgecache") else "linux"
 
+del sys.platform  # Once a line is warm, Python 3.14 would read this attribute instead of the property.
 sys.__class__ = Sys
 """
 
