@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -148,8 +147,10 @@ class LocalLister:
         found = []
         with Snapshot(self._validity.order, set(keys).__contains__) as snapshot:
             async for key, data in self._read_raw(keys):
-                with suppress(CorruptPayload):
+                try:
                     found.append(await offload_if_large(len(data), payloads.parse, data, key))
+                except CorruptPayload:
+                    await self._store.read_record(key)  # This deletes a damaged record, so a replica can restore it.
         return [payload for payload in found if self._validity.may_list(payload, snapshot)]
 
     async def _read_raw(

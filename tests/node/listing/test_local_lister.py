@@ -142,6 +142,26 @@ async def test_entry_that_cannot_be_served_is_left_out(problem):
 
 
 @in_virtual_time
+async def test_export_deletes_a_torn_record_whose_header_is_intact():
+    directory = MemoryDirectory()
+    async with LocalCluster() as cluster:
+        node = await cluster.start(encoder=None, disk=await open_store(directory))
+        intact, torn = payload(1), payload(2, value=7.0)
+        for entry in intact, torn:
+            node.store.put(entry)
+            assert await node.store.disk.tier.flush(entry.key.packed)
+            node.store.memory.remove(entry.key.packed)
+        segment = directory.open("segment-00000000").content
+        segment[segment.index(bytes(torn.buffer)) + torn.nbytes - 1] ^= 1
+
+        assert numbers((await node.lister.local.list_rows(request())).features) == [1, 2]
+        found = await node.lister.local.read([intact.key.packed, torn.key.packed])
+        assert [entry.key for entry in found] == [intact.key]
+        assert torn.key.packed not in node.store, "it no longer counts as a replica"
+        assert numbers((await node.lister.local.list_rows(request())).features) == [1]
+
+
+@in_virtual_time
 async def test_record_of_a_stream_is_not_listed_but_other_scalars_are():
     unnamed = EncoderIdentity.declared(UNNAMED, "1")
     async with LocalCluster() as cluster:
