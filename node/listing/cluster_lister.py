@@ -172,7 +172,7 @@ class ClusterLister:
             if missed:
                 self._name_holders(missed, page)
                 for node, rows in responses.items():  # The key lists do not show a new key yet.
-                    if any(row.digest + encoder.digest in missed for row in rows.features):
+                    if any(key in missed for key, _ in _list_copies(rows, encoder)):
                         page.unanswered[node] = self._name_of(node)
         stop = min(stop, snapshot.stop)
         entries, unlisted, end = merge_rows(responses, encoder, stop, snapshot.stamp_of, order.last_delete, where)
@@ -342,6 +342,13 @@ def _is_requested(request: messages.ListEntries, key: bytes) -> bool:
     return request.start <= position_of(key[:DIGEST_BYTES]) < request.stop
 
 
+def _list_copies(rows: Rows, encoder: EncoderIdentity) -> list[tuple[bytes, int]]:
+    """Return the packed key and the stamp of each label record in `rows`, and of the features that show their keys."""
+    labels = label_encoder(encoder.digest).digest
+    copies = [(row.digest + encoder.digest, row.stamp) for row in rows.features if row.digest]
+    return copies + [(row.digest + labels, row.stamp) for row in rows.labels]
+
+
 def _find_missed(
     order: WriteOrder, snapshot: Snapshot, responses: Mapping[NodeId, Rows], encoder: EncoderIdentity, stop: int
 ) -> dict[bytes, int]:
@@ -352,9 +359,7 @@ def _find_missed(
     """
     written = set(snapshot.written)
     for rows in responses.values() if len(order.tombstones) else ():
-        for row in rows.features:
-            if row.digest and order.is_overwritten(key := row.digest + encoder.digest, row.stamp):
-                written.add(key)
+        written.update(key for key, stamp in _list_copies(rows, encoder) if order.is_overwritten(key, stamp))
     keys = [key for key in written if position_of(key[:DIGEST_BYTES]) < stop]
     if not keys:
         return {}

@@ -322,24 +322,28 @@ async def test_entry_that_an_overwrite_moves_to_a_member_that_has_responded_is_l
         assert (keys_of([page]), page.unanswered) == ([payload(1).key.packed], {})
 
 
+@pytest.mark.parametrize("is_label", [False, True])
 @pytest.mark.parametrize("arrives", [True, False])
 @in_virtual_time
-async def test_entry_whose_tombstone_has_outrun_its_new_value_is_listed_or_reported(arrives):
+async def test_entry_whose_tombstone_has_outrun_its_new_value_is_listed_or_reported(arrives, is_label):
     async with bare_cluster(2) as cluster:
         node, peer = cluster.nodes
         key, stamp = payload(1).key.packed, node.writes.clock()
+        record = pack_record(payload(1), [ImageLabel(camera="door", time=1.0)])
+        changed, where = (record, LabelQuery("door")) if is_label else (payload(1, value=2), None)
         peer.store.put(payload(1))
-        node.order.record([(key, stamp, 1)])
+        peer.store.put(record)
+        node.order.record([(changed.key.packed, stamp, 1)])
         list_entries = node.peers.list_entries
 
         async def ask_before_the_value_arrives(*arguments):
             rows = await list_entries(*arguments)
             if arrives:
-                peer.store.put(payload(1, value=2).with_stamp(stamp))
+                peer.store.put(changed.with_stamp(stamp))
             return rows
 
         node.peers.list_entries = ask_before_the_value_arrives
-        page = await node.lister.list_page([MINE], Cursor(1), 10)
+        page = await node.lister.list_page([MINE], Cursor(1), 10, where)
         assert (keys_of([page]), list(page.unanswered)) == (([key], []) if arrives else ([], [peer.id]))
 
 
