@@ -15,6 +15,8 @@ from typing import Any
 
 from ....common.tasks import spawn
 from ....compat import aio
+from ....node.node import Node
+from ....node.ordering.write_order import Gaps
 from ....node.peers.inconclusive import InconclusiveMiss
 from ....node.peers.peers import WRITE_LIMIT_S
 from ....protocol.keys import FeatureKey
@@ -100,7 +102,19 @@ class HistoryChecker:
         self._cluster = self._fleet.cluster
         if self._rng.random() < 0.5:  # Most guarantees must not depend on correct clocks.
             self._cluster.clock_errors_s = {device: self._rng.uniform(-1e6, 1e6) for device in devices}
-        self._missed: dict[int, list[int]] = {}
+        self._distrusting: set[int] = set()  # The devices that have distrusted their data in this round.
+        self._cluster.start_listeners.append(self._watch_distrust)
+
+    def _watch_distrust(self, device: int, node: Node) -> None:
+        compare = node.order.compare
+
+        def compare_and_record(*arguments: Any, **options: Any) -> Gaps:
+            gaps = compare(*arguments, **options)
+            if gaps.limits:
+                self._distrusting.add(device)
+            return gaps
+
+        node.order.compare = compare_and_record  # type: ignore[method-assign]
 
     async def run(self, rounds: int) -> dict[str, int]:
         """Run `rounds` rounds of load and faults and return the event counts.
@@ -171,14 +185,14 @@ class HistoryChecker:
         that disk cannot tell which ones, so it may lose any encoder whose tombstones were then discarded.
         """
         discardable = [each for each in workload.writes[first_write:] if each.write.started_at <= discardable_until]
-        for device, node in enumerate(self._cluster.nodes):
+        for device in range(len(self._cluster.nodes)):
             unsaved = [each for each in discardable if workload.had_bad_disk(device, each.write.started_at)]
             if unsaved and device in self._fleet.started_without_log:
                 unsaved = [each for each in workload.writes if each.write.started_at <= discardable_until]
             self._fleet.started_without_log.discard(device)
             encoders = {encoder for encoder, _ in unsaved}
-            if (missed := node.order.outbox.missed.pack()) != self._missed.get(device, [0]):
-                self._missed[device] = missed
+            if device in self._distrusting:
+                self._distrusting.remove(device)
                 workload.events["device that distrusted its data"] += 1
                 encoders |= {encoder for encoder, write in discardable if not write.is_known_to(device)}
                 if self._overflows and had_slow_link and is_any_outrun([each for _, each in discardable]):

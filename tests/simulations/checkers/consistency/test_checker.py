@@ -220,6 +220,11 @@ def test_write_that_is_outrun_while_a_fault_slows_its_link_counts_as_missed(repl
     assert replay(752084744)["device that distrusted its data"]
 
 
+@pytest.mark.soak
+def test_distrust_for_a_put_that_a_fork_may_hide_counts_like_any_other():
+    assert check_history(333329928)["device that distrusted its data"]
+
+
 @pytest.mark.parametrize(("count", "is_outrun"), [(6, False), (7, True)])
 def test_write_is_outrun_only_by_more_than_a_quarter_of_the_table(count, is_outrun):
     slow = RecordedWrite(1, 0, started_at=0, acknowledged_at=5)
