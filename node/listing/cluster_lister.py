@@ -343,7 +343,7 @@ def _is_requested(request: messages.ListEntries, key: bytes) -> bool:
 
 
 def _list_copies(rows: Rows, encoder: EncoderIdentity) -> list[tuple[bytes, int]]:
-    """Return the packed key and the stamp of each label record in `rows`, and of the features that show their keys."""
+    """Return the packed keys and stamps of the features and label records in `rows`, except for hidden keys."""
     labels = label_encoder(encoder.digest).digest
     copies = [(row.digest + encoder.digest, row.stamp) for row in rows.features if row.digest]
     return copies + [(row.digest + labels, row.stamp) for row in rows.labels]
