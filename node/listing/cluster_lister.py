@@ -163,8 +163,11 @@ class ClusterLister:
             order.clears.register(each)  # The snapshot must see their clears.
         with Snapshot(order, partial(_is_requested, request)) as snapshot:
             responses, stop = await self._query(request, added_since, page)
-            missed = _find_missed(order, snapshot, responses, encoder, stop)
-            for _ in range(SEARCHES_MAX):  # A catch-up can supersede another row while the query is repeated.
+            if missed := _find_missed(order, snapshot, responses, encoder, stop):
+                # Otherwise, a catch-up could supersede another row during each repetition.
+                listed = (key for rows in responses.values() for key, _ in _list_copies(rows, encoder))
+                snapshot.freeze({*missed, *listed})
+            for _ in range(SEARCHES_MAX):
                 if missed:
                     stop = await self._query_again(missed, replace(request, stop=stop), responses, added_since, page)
                     found = _find_missed(order, snapshot, responses, encoder, stop)

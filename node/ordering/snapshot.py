@@ -6,12 +6,12 @@
 
 See `test_entry_that_is_overwritten_after_its_holder_responded_is_listed`. A snapshot disregards only the puts that
 arrive from their coordinators while it is open. Deletes apply at once. So do the tombstones of a catch-up, whose writes
-may have been acknowledged long ago.
+may have been acknowledged long ago, until the key is frozen.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from ...protocol.keys import DIGEST_BYTES
@@ -46,6 +46,7 @@ class Snapshot:
         self._order = order
         self._is_wanted = is_wanted
         self._overwrites: dict[bytes, _Overwrite] = {}
+        self._frozen: dict[bytes, int] = {}
 
     def __enter__(self) -> Snapshot:
         self._order.put_listeners.append(self._before_put)
@@ -56,16 +57,22 @@ class Snapshot:
         self._order.put_listeners.remove(self._before_put)
         self._order.record_listeners.remove(self._on_recorded)
 
+    def freeze(self, keys: Iterable[bytes]) -> None:
+        """Disregard all later puts to the packed `keys`, as a query that ended now would."""
+        self._frozen = {key: self.stamp_of_packed(key) for key in keys}
+
     def stamp_of(self, key: FeatureKey) -> int:
         """Return the lowest stamp that a copy of `key` may have."""
         stamp = self._order.stamp_of(key)
-        return self._rewind(key.packed, stamp) if self._overwrites else stamp
+        return self._rewind(key.packed, stamp) if self._overwrites or self._frozen else stamp
 
     def stamp_of_packed(self, key: bytes) -> int:
         stamp = self._order.stamp_of_packed(key)
-        return self._rewind(key, stamp) if self._overwrites else stamp
+        return self._rewind(key, stamp) if self._overwrites or self._frozen else stamp
 
     def _rewind(self, key: bytes, stamp: int) -> int:
+        if key in self._frozen and self._order.is_overwritten(key, self._frozen[key]):
+            return self._frozen[key]
         overwrite = self._overwrites.get(key)
         if overwrite is None or stamp > overwrite.after:
             return stamp

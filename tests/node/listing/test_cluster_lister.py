@@ -382,6 +382,26 @@ async def test_holder_is_named_if_catch_ups_supersede_each_copy_that_it_returns(
         assert (page.entries, page.unanswered) == ([], {peer.id: peer.name})
 
 
+@in_virtual_time
+async def test_page_is_complete_although_a_catch_up_supersedes_another_row_during_each_request():
+    async with bare_cluster(2) as cluster:
+        node, peer = cluster.nodes
+        entries = list(map(payload, range(10)))
+        for entry in entries:
+            peer.store.put(entry)
+        pending, list_entries = iter(entries), node.peers.list_entries
+
+        async def ask_and_catch_up(*arguments):
+            rows = await list_entries(*arguments)
+            supersede(node, entry := next(pending))
+            peer.store.put(entry.with_stamp(node.order.stamp_of(entry.key)))
+            return rows
+
+        node.peers.list_entries = ask_and_catch_up
+        page = await node.lister.list_page([MINE], Cursor(1), 100)
+        assert (keys_of([page]), page.unanswered) == (sorted(entry.key.packed for entry in entries), {})
+
+
 @pytest.mark.parametrize("is_export", [False, True])
 @pytest.mark.parametrize("kind", ["eviction", "overwrite and eviction", "rm", "new put", "namespace"])
 @in_virtual_time
