@@ -1,7 +1,8 @@
 """Runs listings, exports and searches side by side on four devices, under one condition after another.
 
 A result must not repeat an entry. Unless it says that it is partial, it must have each entry and label that some
-unretired device has held throughout. The random sites of `checker.py` meet these conditions only rarely.
+unretired device has held throughout. A listing may be partial only if a member does not respond. The random sites of
+`checker.py` meet these conditions only rarely.
 """
 
 from __future__ import annotations
@@ -155,6 +156,8 @@ class _Trial:
         cursor: Cursor | None = Cursor(next(self._listings))
         while cursor is not None:
             page = await node.lister.list_page([MODEL], cursor, PAGE_ENTRIES, where)
+            if not page.skipped.issuperset(page.unanswered):
+                self._problems.append("a listing is partial because of a member that has responded")
             if is_export:
                 found = await node.lister.read(page)
                 labeled.update(record.key.digest for record in found[len(page.entries) :])

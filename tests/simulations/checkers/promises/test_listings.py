@@ -25,7 +25,8 @@ def test_result_has_every_entry_or_is_partial(condition, seed):
 def test_listing_that_heeds_later_writes_is_caught(monkeypatch):
     snapshot = cluster_lister.Snapshot
     monkeypatch.setattr(cluster_lister, "Snapshot", lambda order, is_wanted: snapshot(order, lambda key: False))
-    with pytest.raises(InvariantViolation, match="claims to be complete"):
+    monkeypatch.setattr(snapshot, "freeze", lambda self, keys: None)
+    with pytest.raises(InvariantViolation, match="a member that has responded"):
         check_condition("overwrites beside a slow member", 0)
 
 
