@@ -1,6 +1,7 @@
 """`rm`, `has` and `get` send lists as batches, and report each digest as a single request would."""
 
 import json
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -56,6 +57,8 @@ async def test_rm_reports_what_only_a_member_of_0_11_holds(run, cluster, node, c
     cache = await store(connect, old)
     await cluster.join(node, old)
     monkeypatch.setattr(messages.Applied, "deleted", None)
+    # A member does not count the entries that a catch-up has deleted just before the request.
+    monkeypatch.setattr(old.roster.sync, "merge", Mock())
     assert await select(run, "forgotten", "rm") == HELD
     assert not await cache.get_many(DIGESTS)
 
