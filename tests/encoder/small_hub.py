@@ -133,6 +133,8 @@ def use_hub(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "ENDPOINT", url)
     assert hf_hub_url("org/name", "file").startswith(url)
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    # The environment's timeout is meant for another hub, and httpcore2 2.19 overflows on one of over 24 days.
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", constants.DEFAULT_ETAG_TIMEOUT)
 
 
 def describe_large_file(content: bytes) -> dict[str, object]:
