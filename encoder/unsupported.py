@@ -40,7 +40,8 @@ def check_is_not_vlm(config: Mapping[str, Any]) -> None:
     has_tower = any(re.search("vision|visual|img_", name) for name in config)
     if has_image_token or (is_generative and has_tower):
         raise InvalidValue(
-            f"a vision-language model of type {family!a}, but a node runs only SmolVLM and Idefics3: {CACHED_ADVICE}"
+            f"a vision-language model of type {family!a}, but a node runs only SmolVLM and Idefics3 in this format. "
+            f"Run its GGUF files as 'gguf:MODEL.gguf?mmproj=FILE', or {CACHED_ADVICE}"
         )
 
 

@@ -49,6 +49,12 @@ def store_as_in_0_12(site):
     return "old"
 
 
+def load_llama(path, **options):
+    from llama_cpp import Llama
+
+    return Llama(str(path), **{"n_ctx": 512, "n_threads": 1, "n_threads_batch": 1, "verbose": False, **options})
+
+
 def to_data_url(file):
     return f"data:image/png;base64,{base64.b64encode(file).decode()}"
 
@@ -69,6 +75,8 @@ def turn(role, *parts):
 def save_gguf(path, model, processor, *, template=TEMPLATE, **writer_options):
     """Save the language model for llama.cpp in float32, and return `path` as a string."""
     import gguf
+
+    from tests.gguf_models import finish_gguf
 
     config = model.config.text_config
     writer = gguf.GGUFWriter(path, "llama", **writer_options)
@@ -100,10 +108,3 @@ def save_gguf(path, model, processor, *, template=TEMPLATE, **writer_options):
         writer.add_tensor(names.get_name(name.replace("text_model.", ""), (".weight",)), weight.numpy())
     finish_gguf(writer)
     return str(path)
-
-
-def finish_gguf(writer):
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()

@@ -6,6 +6,7 @@ of output its result.
 
 import base64
 import ctypes
+import itertools
 import json
 import sys
 import time
@@ -13,16 +14,22 @@ from hashlib import sha256
 from pathlib import Path
 
 import llama_cpp
+from llama_cpp.llama_chat_format import Jinja2ChatFormatter
 
-END_TOKENS = b"<end_of_utterance><|im_end|><|endoftext|>"
+MARKER = "<__media__>"
+SMOLVLM_ENDS = b"<end_of_utterance><|im_end|><|endoftext|>"
 
 
 class Guide:
     def __init__(self, settings):
-        self.llama = llama_cpp.Llama(
-            settings["model"], n_ctx=2048, n_threads=1, n_threads_batch=1, flash_attn=settings["flash"], verbose=False
-        )
-        self.is_low = settings["is_low"]
+        options = {"n_ctx": settings.get("n_ctx", 2048), "flash_attn": settings["flash"], "verbose": False}
+        self.llama = llama_cpp.Llama(settings["model"], n_threads=1, n_threads_batch=1, **options)
+        self.is_low = settings.get("is_low", False)
+        self.is_smolvlm = len(self.tokenize(b"<fake_token_around_image>")) == 1
+        # A random model would otherwise answer with single bytes, which no tokenizer reads back as they were written.
+        self.banned = range(settings["first_word"]) if settings["first_word"] else [self.llama.token_eos()]
+        if self.is_smolvlm:
+            self.banned = self.tokenize(SMOLVLM_ENDS)
         self.pids = settings.get("pids", [])
 
     def read_clock(self):
@@ -36,7 +43,7 @@ class Guide:
         """Ask `questions` about `photo`, and return each answer with its times and the tokens in the model."""
         options = {"stream": True, "temperature": 0, "max_tokens": length}
         if not may_end:
-            options["logit_bias"] = dict.fromkeys(self.tokenize(END_TOKENS), -100.0)
+            options["logit_bias"] = dict.fromkeys(self.banned, -100.0)
         self.select(Path(photo), is_upload)
         turns = []
         for question in questions:
@@ -97,6 +104,10 @@ class Theirs(Guide):
             options.image_max_tokens = 64  # The photograph is then resized only to one tile.
         self.tower = mtmd_cpp.mtmd_init_from_file(settings["mmproj"].encode(), self.llama.model, options)
         assert self.tower, "the mmproj file cannot be loaded"
+        start = self.llama.detokenize([self.llama.token_bos()], special=True).decode()
+        self.formatter = Jinja2ChatFormatter(self.llama.metadata["tokenizer.chat_template"], "", start)
+        self.checkpoint = None
+        self.closings = {}
 
     def select(self, photo, is_upload):
         self.photo = photo
@@ -105,31 +116,63 @@ class Theirs(Guide):
     def ask(self, question, history, options):
         if not history:
             self.start_chat()
-        text = ""
-        for earlier, answer in history:
-            text += f"{earlier}<end_of_utterance>\nAssistant:{answer}<end_of_utterance>\nUser: "
-        text += f"{question}<end_of_utterance>\nAssistant:"
-        for chunk in self.llama.create_completion(self.prefix + self.tokenize(text.encode()), **options):
+        tokens = self.prefix + self.tokenize(self.render(question, history)[1])
+        if history and self.llama.metadata["general.architecture"] == "qwen35":
+            self.go_back(tokens)
+        for chunk in self.llama.create_completion(tokens, **options):
             yield chunk["choices"][0]["text"]
+
+    def render(self, question, history):
+        """Return the prompt before and after the photograph."""
+        if self.is_smolvlm:
+            text = ""
+            for earlier, answer in history:
+                text += f"{earlier}<end_of_utterance>\nAssistant:{answer}<end_of_utterance>\nUser: "
+            return b"<|im_start|>User:", f"{text}{question}<end_of_utterance>\nAssistant:".encode()
+        texts = [*itertools.chain(*history), question]
+        texts[0] = MARKER + texts[0]
+        chat = [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
+        return self.formatter(messages=chat).prompt.encode().split(MARKER.encode())
+
+    def go_back(self, tokens):
+        """Qwen3.5 is recurrent, and its history lacks `<think>`. Like llama-server, keep the state before that tag."""
+        llama = self.llama
+        if self.checkpoint is None:
+            self.load_state(self.states / self.photo.name)
+        else:
+            state, llama.n_tokens = self.checkpoint
+            assert llama_cpp.llama_state_seq_set_data(llama.ctx, state, len(state), 0)
+        (tag,) = self.tokenize(b"<think>")
+        llama.eval(tokens[llama.n_tokens : tokens.index(tag)])
+        state = (ctypes.c_uint8 * llama_cpp.llama_state_seq_get_size(llama.ctx, 0))()
+        assert llama_cpp.llama_state_seq_get_data(llama.ctx, state, len(state), 0)
+        self.checkpoint = state, llama.n_tokens
+
+    def load_state(self, path):
+        llama = self.llama
+        tokens = llama.input_ids.ctypes.data_as(llama_cpp.llama_token_p)
+        count = ctypes.c_size_t()
+        assert llama_cpp.llama_state_seq_load_file(llama.ctx, bytes(path), 0, tokens, 2048, ctypes.byref(count))
+        llama.n_tokens = count.value
 
     def start_chat(self):
         llama = self.llama
         path = self.states / self.photo.name
         tokens = llama.input_ids.ctypes.data_as(llama_cpp.llama_token_p)
         llama.reset()
+        self.checkpoint = None
         if path.exists():
-            count = ctypes.c_size_t()
-            assert llama_cpp.llama_state_seq_load_file(llama.ctx, bytes(path), 0, tokens, 2048, ctypes.byref(count))
-            llama.n_tokens = count.value
+            self.load_state(path)
         else:
-            self.evaluate_photograph()
+            self.closings[path] = self.evaluate_photograph()
             if not self.is_upload:
                 assert llama_cpp.llama_state_seq_save_file(llama.ctx, bytes(path), 0, tokens, llama.n_tokens)
-        self.prefix = llama.input_ids[: llama.n_tokens].tolist()
+        self.prefix = llama.input_ids[: llama.n_tokens].tolist() + self.closings[path]
 
     def evaluate_photograph(self):
+        """Evaluate the prompt up to the photograph's last chunk, and return the tokens that close the photograph."""
         llama, mtmd = self.llama, self.mtmd
-        start = b"<|im_start|>User:"
+        start = self.render("", [])[0]
         prompt = start + mtmd.mtmd_default_marker()
         text = mtmd.mtmd_input_text(text=prompt, text_len=len(prompt), add_special=False, parse_special=True)
         bitmap = mtmd.mtmd_helper_bitmap_init_from_file(self.tower, bytes(self.photo), False)
@@ -142,15 +185,19 @@ class Theirs(Guide):
         if self.is_low:  # llama.cpp has no setting for one tile, so this skips all that precedes the whole image.
             llama.eval(self.tokenize(start + b"<fake_token_around_image><global-img>"))
             first = count - 2
-        for index in range(first, count):
+        for index in range(first, count - 1):
             chunk = mtmd.mtmd_input_chunks_get(chunks, index)
             end = llama_cpp.llama_pos(llama.n_tokens)
             arguments = llama.ctx, chunk, llama.n_tokens, 0, llama.n_batch, False, ctypes.byref(end)
             assert mtmd.mtmd_helper_eval_chunk_single(self.tower, *arguments) == 0
             llama.input_ids[llama.n_tokens : end.value] = 0
             llama.n_tokens = end.value
+        size = ctypes.c_size_t()
+        last = mtmd.mtmd_input_chunks_get(chunks, count - 1)
+        closing = mtmd.mtmd_input_chunk_get_tokens_text(last, ctypes.byref(size))[: size.value]
         mtmd.mtmd_input_chunks_free(chunks)
         mtmd.mtmd_bitmap_free(bitmap)
+        return closing
 
 
 def main():

@@ -25,7 +25,7 @@ def _restore_precision():
 @pytest.mark.parametrize("gpu", ["cuda", "mps", ""])
 def test_auto_takes_any_gpu_and_a_missing_one_is_an_error(gpu, monkeypatch):
     monkeypatch.setattr(devices, "_DRIVER_FILES", [__file__])
-    monkeypatch.setattr(devices, "_PROBE", f"print({gpu!r})")
+    monkeypatch.setitem(devices._PROBES, devices.TORCH, f"print({gpu!r})")
     assert devices.resolve_device("auto") == devices.resolve_device(gpu or "cpu") == (gpu or "cpu")
     for missing in {"cuda", "mps"} - {gpu}:
         with pytest.raises(EncoderUnavailable, match=f"--device {missing} is not available"):

@@ -28,6 +28,8 @@ FILES = [("model.safetensors", sha256(b"weights").digest()), ("config.json", sha
         ("hf:/models/a:b", Spec(Kind.HUGGINGFACE, "/models/a:b")),
         ("vit:models/m.safetensors", Spec(Kind.VIT, "models/m.safetensors")),
         ("onnx:models/m.onnx", Spec(Kind.ONNX, "models/m.onnx")),
+        ("gguf:~/R&D/m.gguf?mmproj=~/R&D/p", Spec(Kind.GGUF, "/people/a/R&D/m.gguf", mmproj="/people/a/R&D/p")),
+        ("gguf:m?max_tokens=64&name=a&mmproj=p", Spec(Kind.GGUF, "m", name="a", mmproj="p", max_tokens=64)),
         ("int8:./v2?name=shelf.toml", Spec(Kind.INT8, "./v2", name="shelf.toml")),
         ("hf:~/v2?name=shelf&output=pooled", Spec(Kind.HUGGINGFACE, "/people/a/v2", is_pooled=True, name="shelf")),
         ("int8:/a?b?output=projected&name=A_1", Spec(Kind.INT8, "/a?b", is_projected=True, name="A_1")),
@@ -164,3 +166,28 @@ def test_a_change_in_decoding_changes_the_identity(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(("kind", "path"), [("onnx:", "9\u202fAM.onnx"), ("", "写真\u3000a.toml")])
 def test_path_may_have_a_unicode_space(kind: str, path: str) -> None:
     assert Spec.parse(kind + path).source == path
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        ("gguf:m.gguf", "one tower, in quotes"),
+        ("gguf:?mmproj=p", "one tower, in quotes"),
+        ("gguf:m?mmproj=", "one tower, in quotes"),
+        ("gguf:m?mmproj=p&mmproj=q", "one tower, in quotes"),
+        ("gguf:m?mmproj=p&max_tokens=0", "from 1 to 16384"),
+        ("gguf:m?mmproj=p&max_tokens=16385", "from 1 to 16384"),
+        ("gguf:m?mmproj=p&max_tokens=1k", "from 1 to 16384"),
+        ("models/m.gguf", "did you mean 'gguf:models/m.gguf?mmproj=FILE'"),
+        ("m.gguf?mmproj=p", "did you mean 'gguf:m.gguf?mmproj=p'"),
+    ],
+)
+def test_malformed_gguf_spec_shows_the_right_form(text, remedy):
+    with pytest.raises(InvalidValue, match=re.escape(remedy)):
+        Spec.parse(text)
+
+
+def test_missing_tower_is_named_without_loading_llama_cpp(tmp_path):
+    (tmp_path / "m.gguf").touch()
+    with pytest.raises(InvalidValue, match=r"tower\.gguf: no such file"):
+        describe_encoder(f"gguf:{tmp_path}/m.gguf?mmproj={tmp_path}/tower.gguf")

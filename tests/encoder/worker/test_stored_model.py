@@ -125,3 +125,17 @@ async def test_worker_takes_the_snapshot_and_loads_the_expected_name():
         await worker.close()
     source = examine(ONNX, worker.source.snapshot)
     assert (source.is_unchanged, source.name, source.version) == (True, identity.name, identity.version)
+
+
+def test_snapshot_of_a_gguf_encoder_covers_both_files_and_its_limit():
+    spec = "gguf:model.gguf?mmproj=tower.gguf"
+    for name in "model.gguf", "tower.gguf":
+        Path(name).write_text("old")
+    for name in "model.gguf", "tower.gguf":
+        source = examine(spec)
+        source.begin_load()
+        source.end_load("local")
+        assert examine(spec, source.snapshot).is_unchanged
+        assert not examine(f"{spec}&max_tokens=64", source.snapshot).is_unchanged
+        Path(name).write_text("retrained")
+        assert not examine(spec, source.snapshot).is_unchanged

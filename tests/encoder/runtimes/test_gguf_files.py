@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 from edgecache import InvalidValue
 
-from tests.kiosks import finish_gguf
-
 pytest.importorskip("llama_cpp", reason="`make test-kiosk` runs this")
 import gguf
-from edgecache.integrations.engines.gguf_files import read_rows
+from edgecache.encoder.runtimes.gguf_files import read_first_norm, read_rows
+
+from tests.gguf_models import finish_gguf
 
 
 @pytest.mark.parametrize("name", ["F32", "F16", "BF16", "Q8_0", "Q4_0", "Q5_1"])
@@ -24,6 +24,15 @@ def test_rows_are_dequantized_from_any_shard(tmp_path, name):
     assert read_rows(path, "vector", [0]).tolist() == [list(range(7))]
     with pytest.raises(InvalidValue, match="no tensor other"):
         read_rows(path, "other", [0])
+
+
+@pytest.mark.parametrize("first", ["attn_norm", "attn_k_norm"])
+def test_first_norm_is_that_of_the_attention_if_the_model_has_one(tmp_path, first):
+    writer = gguf.GGUFWriter(tmp_path / "model.gguf", "llama")
+    for name in {"post_attention_norm", "attn_k_norm", first}:
+        writer.add_tensor(f"blk.0.{name}.weight", np.full(40, name == first, np.float32))
+    finish_gguf(writer)
+    assert read_first_norm(str(tmp_path / "model.gguf")).tolist() == [1] * 32
 
 
 def test_missing_file_is_named(tmp_path):
