@@ -22,7 +22,9 @@ TAGS = ["<think>", "</think>"]
 FIRST_WORD = 256 + len(CONTROLS) + len(TAGS)
 """The IDs below this are the bytes and the special tokens."""
 
-_TURNS = "{% for m in messages %}<|im_start|>{{ m.role }}\nCONTENT<|im_end|>\n{% endfor %}<|im_start|>assistant\n"
+_TURNS = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\nCONTENT<|im_end|>\n{% endfor %}{{ '<|im_start|>assistant\n' }}"
+)
 PARTS_TEMPLATE = _TURNS.replace(
     "CONTENT",
     "{% if m.content is string %}{{ m.content }}{% else %}{% for p in m.content %}"
@@ -42,7 +44,7 @@ FAMILIES = {
     # These have M-RoPE. Qwen3-VL has four streams. Qwen3.5 is recurrent, and its follow-ups lack the tag.
     "qwen2vl": Family("qwen2vl", "qwen2vl_merger"),
     "qwen3vl": Family("qwen3vl", "qwen3vl_merger"),
-    "qwen35": Family("qwen35", "qwen3vl_merger", PARTS_TEMPLATE + "<think>\n"),
+    "qwen35": Family("qwen35", "qwen3vl_merger", PARTS_TEMPLATE + "{{ '<think>\n\n</think>\n\n' }}"),
     # It has a sliding window, and the tokens of an image all see each other.
     "gemma3": Family("gemma3", "gemma3", "{{ bos_token }}" + PARTS_TEMPLATE),
     # These cut an image into tiles. LFM2 is recurrent.

@@ -9,7 +9,7 @@ import argparse
 from dataclasses import replace
 from pathlib import Path
 
-from tests.gguf_models import FAMILIES, Sizes, save_language_model, save_tower
+from tests.gguf_models import Sizes, save_language_model, save_tower
 
 WORDS = (
     "user", "assistant", "What", " is", " this", "Describe", " the", " background", "Where", " was", " taken", "\n\n",
@@ -47,8 +47,7 @@ def save_files(directory, name):
     family, sizes = MODELS[name]
     model, tower = directory / f"{name}.gguf", directory / f"{name}-mmproj.gguf"
     if not tower.exists():
-        template = FAMILIES[family].template.replace("<think>\n", "<think>\n\n</think>\n\n")
-        save_language_model(model, family, sizes, template=template)
+        save_language_model(model, family, sizes)
         save_tower(tower, family, sizes)
     return str(model), str(tower)
 

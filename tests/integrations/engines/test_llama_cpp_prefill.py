@@ -154,7 +154,7 @@ def test_photograph_is_evaluated_once(site, family, batches):
         message, _ = ask(kiosk, spell([SYSTEM, *turns]), max_tokens=1)
         return message, sum(batches)
 
-    ending = len("$$\n$assistant\n$\n")
+    ending = len("$$\n$assistant\n$\n\n$\n\n")
     kiosk = open_kiosk(site, family)
     assert count_tokens(user(VASE, "What?"))[1] > len(SYSTEM["content"])
     assert count_tokens(user(VASE, "Why?"))[1] <= len("Why?") + ending
@@ -285,7 +285,7 @@ def test_context_counts_tokens_and_not_positions(site):
         ask(kiosk, spell([user(TILED)]))
     for max_tokens in None, 200:
         message, _ = ask(kiosk, spell([user(VASE)]), max_tokens=max_tokens)
-        assert len(message["content"]) == 256 - 60 - len("$user\n$$$\n$assistant")
+        assert len(message["content"]) == 256 - 60 - len("$user\n$$$\n$assistant\n")
 
 
 @pytest.mark.parametrize("family", ["lfm2", "gemma3"])
