@@ -2,7 +2,7 @@
 
 Counters, the access log and the count of entries leave out:
 
-- Thumbnails, labels and links, which have pseudo-encoders.
+- Thumbnails, labels, links and states, which have pseudo-encoders.
 - The records in which named streams list their key frames. A miss on one cannot be recognized, so clients locate a
   record before they read it.
 - The records of a cached function, which share an encoder with the results of its calls. They hold an image's secret

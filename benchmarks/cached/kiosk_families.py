@@ -93,7 +93,7 @@ def measure(stack, name, options):
     if options.server_only:
         return row
     settings = {"url": server.url, "key": None, "encoder": f"gguf:{name}", "first_word": FIRST_WORD}
-    guide = GuideProcess(stack, scratch / "cache", model=model, flash=True, n_ctx=options.context, **settings)
+    guide = GuideProcess(stack, scratch / "cache", model=model, flash=False, n_ctx=options.context, **settings)
     (turn,) = guide.visit(photos[0], VISIT[:1], 8)
     (state,) = (scratch / "cache").rglob("prefixes/*")
     kiosk_mib = read_peak_mib(guide.process.pid)

@@ -10,6 +10,7 @@ import itertools
 import json
 import sys
 import time
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -31,6 +32,8 @@ class Guide:
         if self.is_smolvlm:
             self.banned = self.tokenize(SMOLVLM_ENDS)
         self.pids = settings.get("pids", [])
+        if settings.get("is_wall_time"):
+            self.read_clock = time.perf_counter
 
     def read_clock(self):
         """Return the CPU time of this process and its nodes. Linux derives the ID of a CPU clock from the PID."""
@@ -65,8 +68,19 @@ class Ours(Guide):
         import edgecache
 
         super().__init__(settings)
-        client = edgecache.SyncClient(settings["url"], cluster_key=settings["key"])
-        edgecache.cached(self.llama, encoder=settings["encoder"], client=client)
+        client = edgecache.SyncClient(settings["url"], cluster_key=settings.get("key"), token=settings.get("token"))
+        edgecache.cached(self.llama, encoder=settings["encoder"], client=client, share_states="shares" in settings)
+        self.get_info = partial(edgecache.cache_info, self.llama)
+        if "never_fetches" in settings:
+            from edgecache.integrations.engines.llama_cpp_prefill import Prefiller
+
+            Prefiller._fetch = lambda *_: None
+
+    def visit(self, *arguments):
+        before = self.get_info().shared_states
+        turns = super().visit(*arguments)
+        turns[0]["is_fetched"] = self.get_info().shared_states > before
+        return turns
 
     def select(self, photo, is_upload):
         url = f"sha256:{sha256(photo.read_bytes()).hexdigest()}"

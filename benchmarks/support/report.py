@@ -39,7 +39,9 @@ class Table:
 
 
 def seconds(value: float) -> str:
-    """`12.3 µs`, `4.56 ms`, `1.23 s`."""
+    """`12.3 µs`, `4.56 ms`, `1.23 s`, `1,234 s`."""
+    if value >= 999.5:
+        return f"{value:,.0f} s"
     for unit, factor in (("s", 1.0), ("ms", 1e3), ("µs", 1e6)):
         if value * factor >= 1:
             return f"{value * factor:.3g} {unit}"

@@ -139,7 +139,7 @@ class Parts:
             for index in range(mtmd_cpp.mtmd_input_chunk_get_n_tokens(chunk)):
                 place = mtmd_cpp.mtmd_image_tokens_get_decoder_pos(image, start, index)
                 places.append((place.t, place.y, place.x, place.z))
-        return np.array(places, np.int32).T
+        return np.transpose(np.array(places, np.int32))
 
 
 class _Pauses:

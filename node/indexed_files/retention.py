@@ -1,6 +1,6 @@
-"""Decides which entries outlast their turn in the eviction order: indexed files, and labels whose features exist.
+"""Decides which entries outlast their turn in the eviction order: indexed files, states and labels of live features.
 
-Searches are no hits, so every eviction policy would otherwise take both for cold entries.
+Searches are no hits, so every eviction policy would otherwise take files and labels for cold entries.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from ...protocol.keys import DIGEST_BYTES
 from ...protocol.label_records import unpack_record
-from ...protocol.links import label_encoder, labeled_encoder
+from ...protocol.links import is_state, label_encoder, labeled_encoder
 from ..tiers.tier import Need
 
 if TYPE_CHECKING:
@@ -72,6 +72,8 @@ class RetentionRules:
 
     def need_of(self, key: bytes, *, is_protected: bool) -> Need:
         """Return why `key` must stay. `is_protected` is what the disk remembers about it."""
+        if is_state(key):
+            return Need.STATE
         if (features := self.labeled_key(key)) is not None:
             if not self._may_be_held(features):
                 return Need.LOST_LABEL if is_protected else Need.NONE

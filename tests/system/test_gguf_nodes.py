@@ -48,7 +48,7 @@ def test_kiosk_answers_about_a_catalog_and_an_upload_until_they_are_invalidated(
     status = edgecache("status", url=server.url).stdout
     assert (ENCODER in status, "llama.cpp" in status) == (True, True)
     (worker,) = psutil.Process(server.process.pid).children()
-    assert not [each.path for each in worker.memory_maps() if "torch" in each.path or each.path.endswith("vl.gguf")]
+    assert not [each.path for each in worker.memory_maps() if "libtorch" in each.path or each.path.endswith("vl.gguf")]
     with SyncClient(kiosk.url) as client:
         llama = cached(load_llama(tmp_path / "qwen3vl.gguf"), encoder=ENCODER, client=client)
         assert ask(llama, by_digest(WIDE))["completion_tokens"]

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from ...peers.roster import Roster
     from ...search.cluster_search import ClusterSimilarity
     from ...search.label_store import LabelStore
+    from ...states.state_reader import StateReader
+    from ...states.state_store import StateStore
     from ...tiers.memory.resizer import MemoryResizer
     from ...tiers.tiered_store import TieredStore
     from ...validity.persistent_state import PersistentState
@@ -45,11 +47,13 @@ class Backend(Protocol):
     labels: LabelStore
     lister: ClusterLister
     library: Library
+    state_reader: StateReader
 
     # Writes
     uploads: Uploads
     batch_uploads: BatchUploads
     imports: Imports
+    states: StateStore
     writes: WriteCoordinator
     order: WriteOrder
     persistence: PersistentState

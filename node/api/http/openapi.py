@@ -34,6 +34,7 @@ from ....protocol.listing import PAGE_ENTRIES_MAX, EntryPage, ImportResult, List
 from ....protocol.namespaces import SECRET_CHARS_MAX, SECRET_CHARS_MIN, SECRET_PATTERN
 from ....protocol.payload import STAMP_MAX
 from ....protocol.short_digests import SHORT_DIGEST_PATTERN
+from ....protocol.states import HOLDER_HEADER, PIECE_BYTES_MAX, TOTAL_HEADER
 from .bodies import OCTET_STREAM
 from .entries import IMPORT_PARAMETERS, LIST_PARAMETERS
 from .image_checks import IMAGE_TYPES
@@ -48,6 +49,7 @@ from .query import (
     WRITE_PARAMETERS,
 )
 from .similar import COUNT_DEFAULT, COUNT_MAX, SIMILAR_PARAMETERS, TEXT_SEARCH_PARAMETERS, UNLABEL_PARAMETERS
+from .states import GET_STATE_PARAMETERS, PUT_STATE_PARAMETERS
 
 _Json = dict[str, Any]
 
@@ -189,6 +191,19 @@ def document() -> _Json:
                     _ok_json("The number of entries with each outcome", _ref(ImportResult)),
                     (409, 413, 415, 422, 429, 504),
                     body=_binary(f"Payloads in the format {ListingMediaType.FRAMES}"),
+                ),
+            },
+            "/v1/states/{digest}": {
+                "parameters": [{"$ref": "#/components/parameters/digest"}],
+                "get": _operation(
+                    "getStatePiece", "Get a range of a language model's shared state from any member",
+                    _ok(f"The range. {TOTAL_HEADER} and {HOLDER_HEADER} describe the state", _binary("Opaque bytes")),
+                    (404,),
+                ),
+                "put": _operation(
+                    "putState", "Store a language model's state on this node's disk",
+                    {"204": {"description": "The state is on the disk"}}, (413, 422, 429, 504, 507),
+                    body=_binary("The payload of an encrypted state"),
                 ),
             },
             "/v1/embeddings": {
@@ -424,6 +439,7 @@ _PARAMETERS: _Json = {
     **{
         name: {"name": name, "in": "query", "description": description, "schema": {"type": "string", "minLength": 1}}
         for name, description in {
+            "holder": "The ID of the member that has sent the first range. Without it, every member is asked",
             "text": "A description of the images to find",
             "name": "Remove only labels with this name",
             "uri": "Remove only labels with this URI",
@@ -446,6 +462,18 @@ _PARAMETERS: _Json = {
         "in": "query",
         "description": "The maximum number of entries in a page",
         "schema": {"type": "integer", "minimum": 1, "maximum": PAGE_ENTRIES_MAX, "default": PAGE_ENTRIES_MAX},
+    },
+    "start": {
+        "name": "start",
+        "in": "query",
+        "description": "The first byte of the range",
+        "schema": {"type": "integer", "minimum": 0, "default": 0},
+    },
+    "size": {
+        "name": "size",
+        "in": "query",
+        "description": "The maximum number of bytes in the range",
+        "schema": {"type": "integer", "minimum": 1, "maximum": PIECE_BYTES_MAX, "default": PIECE_BYTES_MAX},
     },
     "cursor": {
         "name": "cursor",
@@ -493,6 +521,7 @@ _LABELS = ("addLabel", "addManyLabels", "removeLabels")
 _FENCED = ("putManyFeatures", "deleteManyFeatures", *_WRITES, *_LABELS, "invalidate", "importEntries")
 _WITHOUT_NAMESPACE = (
     "findSimilar", "searchByText", "searchByImage", *_LABELS, "putManyFeatures", "listEntries", "importEntries",
+    "getStatePiece", "putState",
 )  # fmt: skip
 _READS = ("getFeatures", "hasFeatures", "getManyFeatures", "findSimilar")
 
@@ -507,6 +536,8 @@ _QUERIES = {
     "findSimilar": SIMILAR_PARAMETERS,
     "listEntries": LIST_PARAMETERS,
     "importEntries": IMPORT_PARAMETERS,
+    "getStatePiece": GET_STATE_PARAMETERS,
+    "putState": PUT_STATE_PARAMETERS,
     "searchByText": TEXT_SEARCH_PARAMETERS,
     "searchByImage": SIMILAR_PARAMETERS,
     "removeLabels": UNLABEL_PARAMETERS,

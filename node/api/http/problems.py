@@ -34,6 +34,7 @@ from ....protocol.problems import ProblemCode, get_general_code
 from ...lookup.query import RequestTimeout
 from ...lookup.results import InexactPut
 from ...peers.inconclusive import RETRY_S, InconclusiveMiss
+from ...states.state_store import StateNotStored
 from ...validity.versions.errors import AmbiguousEncoder, DimensionMismatch, StaleVersion, UnknownEncoder
 from ...writes.errors import NotSaved, WriteTooSlow
 from ..operations.uploads import InvalidUpload, NoSpace
@@ -70,6 +71,7 @@ _PROBLEM_BY_ERROR: dict[type[Exception], tuple[int, ProblemCode]] = {
     UndecodableImage: (422, ProblemCode.CORRUPT_DATA),
     InvalidUpload: (422, ProblemCode.CORRUPT_DATA),
     NoSpace: (507, ProblemCode.NOT_STORED),
+    StateNotStored: (507, ProblemCode.NOT_STORED),
     NotSaved: (507, ProblemCode.NOT_STORED),
     WriteTooSlow: (507, ProblemCode.NOT_STORED),
 }

@@ -2,13 +2,15 @@
 
 import json
 import random
+import secrets
+from concurrent.futures import Future
 from contextlib import closing
 from itertools import zip_longest
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from edgecache import InvalidValue, SyncClient, cache_info, cached
+from edgecache import InvalidValue, Refused, SyncClient, cache_info, cached
 from edgecache.protocol.keys import digest_of
 
 from tests.kiosks import by_digest, by_url, load_llama, to_data_url, turn
@@ -18,6 +20,8 @@ from tests.system.nodes import Nodes
 pytest.importorskip("llama_cpp", reason="`make test-kiosk` runs this")
 import llama_cpp
 from edgecache.encoder.load import load
+from edgecache.integrations.engines import llama_cpp_prefill
+from edgecache.integrations.engines.shared_states import SharedStates
 from edgecache.protocol.noted_arrays import get_note
 from llama_cpp.llama_chat_format import MTMDChatHandler
 
@@ -40,7 +44,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
     nodes = Nodes(folder, is_forked=True)
     try:
-        with SyncClient(nodes.start("--no-encoder", "--no-mdns").url) as client:
+        with SyncClient(nodes.start("--no-encoder", "--no-mdns", "--disk", "256MiB").url) as client:
             for family in *FAMILIES, *NUMBERED:
                 files = [*CATALOG, UPLOAD]
                 for file, tokens in zip(files, load(save_model(folder, family)).encode_batch(files), strict=True):
@@ -50,9 +54,9 @@ def site(tmp_path_factory):
         nodes.kill_all()
 
 
-def open_kiosk(site, family, path=None, encoder=None, **options):
+def open_kiosk(site, family, path=None, encoder=None, share_states=False, **options):
     llama = load_llama(path or site.folder / f"{family}.gguf", **{"n_ctx": 2048, "flash_attn": True, **options})
-    return cached(llama, encoder=encoder or family, client=site.client)
+    return cached(llama, encoder=encoder or family, client=site.client, share_states=share_states)
 
 
 def user(*parts):
@@ -104,9 +108,9 @@ def check_logits(ours, theirs):
     assert np.linalg.norm(ours - theirs) < 0.005 * np.linalg.norm(theirs)
 
 
-def check_answer(site, family, kiosk, chat):
+def check_answer(site, family, kiosk, chat, **options):
     message, logits = ask(kiosk, spell(chat))
-    expected_message, expected_logits = ask_llama_cpp(site, family, chat)
+    expected_message, expected_logits = ask_llama_cpp(site, family, chat, **options)
     assert message == expected_message
     check_logits(logits, expected_logits)
     return message
@@ -308,3 +312,110 @@ def test_low_detail_warns_once_and_changes_nothing(site, caplog):
         _, logits = ask(kiosk, [turn("user", by_digest(VASE, "low"))])
     check_logits(logits, ask_llama_cpp(site, "lfm2", [user(VASE)])[1])
     assert (caplog.text.count("max_tokens=N"), list(cache_info(kiosk).bypasses.values())) == (1, [2])
+
+
+@pytest.fixture
+def system():
+    """A system prompt whose states no other test has shared."""
+    return {"role": "system", "content": secrets.token_hex(8)}
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """Lets each fetch finish before the prefill, which takes these models only milliseconds."""
+    monkeypatch.setattr(llama_cpp_prefill, "HEAD_START_S", 60)
+
+
+def count_states(llama):
+    info = cache_info(llama)
+    return info.own_states, info.shared_states, info.prefills
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("flash_attn", [False, True])
+def test_kiosk_continues_from_the_servers_state_and_keeps_it(site, family, flash_attn, system, states, batches):
+    chat = [system, user(TILED, "What?")]
+    server = open_kiosk(site, family, share_states=True, n_ctx=1024, n_threads=2, flash_attn=flash_attn)
+    ask(server, spell([system, user(TILED)]), max_tokens=1)
+    assert (count_states(server), states.exists()) == ((0, 0, 1), False)
+    for counts in (0, 1, 0), (1, 0, 0):
+        kiosk = open_kiosk(site, family, flash_attn=flash_attn)
+        batches.clear()
+        ask(kiosk, spell(chat), max_tokens=1)
+        assert (count_states(kiosk), sum(batches) < 40) == (counts, True)
+        check_answer(site, family, kiosk, chat, flash_attn=flash_attn)
+
+
+def test_only_a_program_that_asks_for_it_shares_and_only_digests_that_start_a_chat(site, system):
+    before = site.client.stats()["states"]["items"]
+    ask(open_kiosk(site, "lfm2"), spell([system, user(VASE, "What?")]))
+    server = open_kiosk(site, "lfm2", share_states=True)
+    for chat in [user(UPLOAD)], [user("My name is Ada.", VASE)], [user("Hello")]:
+        ask(server, spell([system, *chat]))
+    assert site.client.stats()["states"]["items"] == before
+    with pytest.raises(InvalidValue, match="share_states"):
+        cached(lambda image: image, share_states=True)
+
+
+@pytest.mark.usefixtures("patient")
+@pytest.mark.parametrize(
+    "change",
+    ["photograph", "system", "weights", {"flash_attn": False}, {"rope_freq_base": 500.0}, {"type_k": 0}],
+    ids=str,
+)
+def test_state_of_anything_else_is_a_miss(site, system, tmp_path, change):
+    ask(open_kiosk(site, "qwen3vl", share_states=True), spell([system, user(VASE)]))
+    path = tmp_path / "copy.gguf"
+    data = bytearray((site.folder / "qwen3vl.gguf").read_bytes())
+    if change == "weights":
+        data[-100] ^= 1
+    path.write_bytes(data)
+    kiosk = open_kiosk(site, "qwen3vl", path, **(change if isinstance(change, dict) else {}))
+    start = [] if change == "system" else [system]
+    ask(kiosk, spell([*start, user(MASK if change == "photograph" else VASE, "What?")]))
+    assert count_states(kiosk) == (0, 0, 1)
+
+
+def test_removed_photograph_has_no_answer_despite_its_state(site, system):
+    features = site.client.get(digest_of(VASE), encoder="lfm2")
+    file = draw_png(8, 8, seed=9)
+    site.client.put(digest_of(file), features.array, encoder="lfm2", version="1", note=features.note)
+    chat = [system, turn("user", by_digest(file))]
+    ask(open_kiosk(site, "lfm2", share_states=True), chat)
+    assert site.client.forget(digest_of(file))
+    with pytest.raises(Refused, match="no node holds"):
+        ask(open_kiosk(site, "lfm2"), chat)
+
+
+@pytest.mark.parametrize("family", ["qwen3vl", "qwen35", "gemma3"])
+@pytest.mark.parametrize("finished_batches", [0, 1, None])
+@pytest.mark.parametrize("is_found", [True, False])
+def test_fetch_may_end_at_any_point_of_the_prefill(
+    site, family, system, finished_batches, is_found, monkeypatch, capfd
+):
+    ask(open_kiosk(site, family, share_states=True), spell([system, user(TILED)]))
+    fetch, arrived, started = Future(), [], []
+    start_fetch, decode = SharedStates.start_fetch, llama_cpp.llama_decode
+
+    def start_slow_fetch(states, key):
+        arrived.append(start_fetch(states, key).result())
+        return fetch
+
+    def decode_while_fetching(context, batch):
+        if len(started) == finished_batches:
+            fetch.set_result(arrived[0] if is_found else None)
+        started.append(batch.n_tokens)
+        return decode(context, batch)
+
+    monkeypatch.setattr(llama_cpp_prefill, "HEAD_START_S", 0)
+    monkeypatch.setattr(SharedStates, "start_fetch", start_slow_fetch)
+    for module in llama_cpp, llama_cpp.llama_cpp:
+        monkeypatch.setattr(module, "llama_decode", decode_while_fetching)
+    kiosk, chat = open_kiosk(site, family), [system, user(TILED, "What?")]
+    capfd.readouterr()
+    ask(kiosk, spell(chat))
+    assert capfd.readouterr().err == ""
+    assert count_states(kiosk) == ((0, 1, 0) if is_found and finished_batches is not None else (0, 0, 1))
+    assert fetch.cancelled() == (finished_batches is None)
+    check_answer(site, family, kiosk, chat)
