@@ -19,7 +19,7 @@ from tqdm import tqdm
 
 
 def read_digests(path):
-    text = path.read_bytes().replace(b"\0", b"")  # PowerShell writes UTF-16.
+    text = path.read_bytes().replace(b"\0", b"").lower()  # PowerShell writes UTF-16.
     digests = list(dict.fromkeys(match.decode() for match in re.findall(rb"sha256:[0-9a-f]{64}", text)))
     if not digests:
         sys.exit(f"{path} has no sha256:DIGEST. Write it with: edgecache put catalog/ > {path}")
@@ -28,9 +28,9 @@ def read_digests(path):
 
 def advise_disk(stats, state_bytes, count):
     """Return the `--disk` with room for `count` states of about `state_bytes`, beside the node's indexed files."""
-    total_bytes = 1.1 * state_bytes * max(count, 2)  # States differ in size, and one may take only a quarter of a disk.
+    total_bytes = 1.1 * state_bytes * count  # States differ in size.
     indexed_bytes = stats["tiers"].get("disk", {}).get("protected_bytes", 0)
-    disk_mib = max(2.11 * total_bytes, 1.32 * (total_bytes + indexed_bytes)) / 2**20
+    disk_mib = max(16, max(2.11 * total_bytes, 1.32 * (total_bytes + indexed_bytes)) / 2**20)  # A node's minimum is 16.
     return f"--disk {math.ceil(disk_mib / 1024)}GiB" if disk_mib > 1024 else f"--disk {math.ceil(disk_mib)}MiB"
 
 
@@ -38,7 +38,6 @@ def prefill_all(llm, client, digests, start):
     """Return the number of photographs that have a shared state, and print why any other has none."""
     count = 0
     for digest in tqdm(digests, unit="photo", mininterval=1 if sys.stderr.isatty() else 10):
-        before = edgecache.cache_info(llm)
         chat = [*start, {"role": "user", "content": [{"type": "image_url", "image_url": {"url": digest}}]}]
         try:
             llm.create_chat_completion(chat, max_tokens=1)
@@ -48,11 +47,10 @@ def prefill_all(llm, client, digests, start):
         info = edgecache.cache_info(llm)
         stats = client.stats()
         room_bytes = stats["states"]["capacity_bytes"]
-        is_refused = info.unshared_states > before.unshared_states
-        if info.state_bytes > room_bytes or (is_refused and 2 * (info.state_bytes - before.state_bytes) > room_bytes):
+        if info.state_bytes > room_bytes:
             disk = advise_disk(stats, info.state_bytes / (count + 1), len(digests))
             sys.exit(f"\nThe states of {len(digests):,} photographs do not fit. Restart the node with {disk}.")
-        if is_refused:
+        if info.unshared_states:
             sys.exit("\nThe node has not stored a state, for the reason above.")
         count += 1
     return count
@@ -79,6 +77,11 @@ def main():
             replaced = client.stats().get("states", {}).get("evictions", 0) - replaced_before
     except (edgecache.EdgeCacheError, OSError, ValueError) as error:
         sys.exit(f"\n{error}")
+    except KeyboardInterrupt:
+        print("\nInterrupted. Run this again to resume.", file=sys.stderr)
+        sys.exit(130)
+    if not count:
+        sys.exit(f"No photograph has tokens of {arguments.encoder}. Check that name, and the namespace of the `put`.")
     info = edgecache.cache_info(llm)
     print(
         f"{count:,} of {len(digests):,} photographs have a shared state ({info.state_bytes / 1e6:,.1f} MB): "

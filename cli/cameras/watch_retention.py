@@ -87,7 +87,8 @@ def count_frames(stats: Mapping[str, Any], frame_bytes: float, entries_per_frame
     memory_bytes: int = stats.get("given_bytes", stats["capacity_bytes"])
     disk = stats.get("tiers", {}).get("disk", {})
     disk_bytes: float = disk.get("capacity_bytes", 0)
-    disk_bytes -= min(disk.get("protected_bytes", 0), FILE_SHARE * disk_bytes)  # Frames never displace those.
+    kept_bytes = disk.get("protected_bytes", 0) + stats.get("states", {}).get("used_bytes", 0)
+    disk_bytes -= min(kept_bytes, FILE_SHARE * disk_bytes)  # Frames never displace those.
     indexed = memory_bytes / _MEMORY_BYTES_PER_DISK_ENTRY / entries_per_frame
     return max(memory_bytes / frame_bytes, min(disk_bytes / frame_bytes, indexed))
 

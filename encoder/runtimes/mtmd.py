@@ -184,11 +184,14 @@ class Tower:
         options.cb_eval = self._callback
         self._context = mtmd_cpp.mtmd_init_from_file(os.fsencode(path), model.handle, options)
         if not self._context:
-            limit = f" with max_tokens={max_tokens}" if max_tokens else ""
-            raise InvalidValue(
-                f"{path} does not load as the vision tower of {model.path}{limit}. Use the mmproj file that was "
-                f"published with that model, and download it again if it is incomplete. {_quote_errors()}"
-            )
+            problem = f"{path} does not load as the vision tower of {model.path}"
+            remedy = "the mmproj file that was published with that model, and download it again if it is incomplete"
+            if max_tokens:
+                raise InvalidValue(
+                    f"{problem} with max_tokens={max_tokens}. Raise that if it is below the tower's minimum, which "
+                    f"may be 64. Otherwise, use {remedy}. {_quote_errors()}"
+                )
+            raise InvalidValue(f"{problem}. Use {remedy}. {_quote_errors()}")
         weakref.finalize(self, mtmd_cpp.mtmd_free, self._context).atexit = False
         if not mtmd_cpp.mtmd_support_vision(self._context):
             raise InvalidValue(f"{path} has no vision tower, only one for audio")

@@ -202,8 +202,8 @@ def document() -> _Json:
                 ),
                 "put": _operation(
                     "putState", "Store a language model's state on this node's disk",
-                    {"204": {"description": "The state is on the disk"}}, (413, 422, 429, 504, 507),
-                    body=_binary("The payload of an encrypted state"),
+                    {"204": {"description": "The state is on the disk"}}, (413, 429, 504, 507),
+                    body=_binary("An encrypted state"),
                 ),
             },
             "/v1/embeddings": {

@@ -6,14 +6,11 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from ....common.tasks import offload_if_large
-from ....protocol import payload as payloads
 from ....protocol.connection import BLOB_BYTES_MAX
-from ....protocol.errors import CorruptPayload, InvalidValue
+from ....protocol.errors import InvalidValue
 from ....protocol.keys import parse_digest
 from ....protocol.links import STATES_ENCODER
-from ....protocol.states import HOLDER_HEADER, PIECE_BYTES_MAX, STATES_PATH, TOTAL_HEADER, state_key
-from ..operations.uploads import InvalidUpload
+from ....protocol.states import HOLDER_HEADER, PIECE_BYTES_MAX, STATES_PATH, TOTAL_HEADER
 from .bodies import OCTET_STREAM, defer_continue
 from .problems import Problem
 from .query import parse_positive_int, parse_query
@@ -42,7 +39,7 @@ class StatesApi:
         ]
 
     async def get_piece(self, request: web.Request) -> web.StreamResponse:
-        """Respond with a range of a state's payload."""
+        """Respond with a range of a state."""
         _parse_query(request, GET_STATE_PARAMETERS)
         given = request.query
         digest = parse_digest(request.match_info["digest"])
@@ -58,17 +55,15 @@ class StatesApi:
     async def put(self, request: web.Request) -> web.StreamResponse:
         """Store a state on this node's disk."""
         query = _parse_query(request, PUT_STATE_PARAMETERS)
-        key = state_key(parse_digest(request.match_info["digest"]))
+        digest = parse_digest(request.match_info["digest"])
         async with (
             upload_deadline(query) as on_progress,
             self._bodies.read(request, BLOB_BYTES_MAX, on_progress) as body,
         ):
-            try:
-                payload = await offload_if_large(len(body), payloads.parse, body, key.packed)
-            except CorruptPayload as error:
-                raise InvalidUpload(str(error)) from None
+            if not body:
+                raise InvalidValue("The body is empty. Send an encrypted state.")
             await self._node.encoders.announce(STATES_ENCODER)  # `clear` finds an encoder by its name.
-            await self._node.states.put(payload)
+            await self._node.states.put(digest, body)
         return web.Response(status=204)
 
 

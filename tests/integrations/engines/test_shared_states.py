@@ -15,7 +15,7 @@ from edgecache.integrations.engines.shared_states import (
     SharedStates,
 )
 from edgecache.integrations.statistics import ChatStatistics
-from edgecache.protocol.states import PIECE_BYTES_MAX, WIDTH, pack_state
+from edgecache.protocol.states import CHUNK_BYTES, PIECE_BYTES_MAX
 
 from tests.system.nodes import Nodes, edgecache, until
 from tests.system.releases import extract_release
@@ -50,7 +50,7 @@ def site(tmp_path_factory):
         nodes.kill_all()
 
 
-@pytest.mark.parametrize("size_bytes", [1, WIDTH - 28, PIECE_BYTES_MIN, len(STATE)])
+@pytest.mark.parametrize("size_bytes", [1, CHUNK_BYTES - 28, PIECE_BYTES_MIN, len(STATE)])
 def test_kiosk_with_a_read_only_token_fetches_a_state_and_its_node_keeps_no_copy(site, size_bytes):
     key = new_key()
     kiosk, info = open_states(site.public)
@@ -119,14 +119,13 @@ def test_state_that_is_damaged_on_the_disk_is_a_miss(tmp_path):
             states, key = open_states(client)[0], new_key()
             states.share(key, STATE)
             with max((tmp_path / "n1").rglob("*"), key=lambda path: path.stat().st_size).open("r+b") as file:
-                file.seek(len(STATE) // 2)
+                file.seek(100_000)
                 file.write(b"damage")
             assert states.fetch(key) is None
             states.share(key, STATE)
             assert np.array_equal(states.fetch(key), STATE)
         path = f"/v1/states/{key.name.hex()}"
-        assert node.request("PUT", path, b"not a payload").status == 422
-        assert node.request("PUT", path, bytes(pack_state(bytes(32), b"of another digest").data)).status == 422
+        assert node.request("PUT", path, b"").status == 400
         assert [node.get(f"{path}?{query}").status for query in ("size=0", "start=-1", "stop=1")] == [400] * 3
     finally:
         nodes.kill_all()

@@ -189,6 +189,9 @@ def test_openapi_has_no_dangling_references() -> None:
     assert references <= {(kind, name) for kind, parts in described["components"].items() for name in parts}
     assert set(described["components"]["parameters"]) == {
         "patience",
+        "holder",
+        "size",
+        "start",
         "prefix",
         "added_since",
         "camera",
