@@ -37,6 +37,7 @@ BATCH_HEAD, BATCH_DELETE = BATCH.replace("Get", "Head"), BATCH.replace("Get", "D
 IMPORT = "POST /v1/entries?exported=1&overwrite=true"
 EMBED = "POST /v1/embeddings"
 LABEL = "POST /v1/features/{digest}/labels?encoder=stored&version=1"
+STATE = "PUT /v1/states/{digest}"
 STORED = [f"{number:064x}" for number in range(256)]
 
 
@@ -79,6 +80,7 @@ LOADS: dict[str, tuple[str, Callable[[], bytes], int]] = {
     "oversized batch of puts": (BATCH_PUT, lambda: bytes(PHOTO_BYTES), 413),
     "import": (IMPORT, lambda: exported(8_000), 200),
     "oversized import": (IMPORT, lambda: bytes(48 * MIB), 413),
+    "state": (STATE, lambda: bytes(36 * MIB), 204),
     "oversized label": (LABEL, lambda: bytes(PHOTO_BYTES), 413),
     "label": (LABEL, lambda: json.dumps({"name": "x" * 1024}).encode(), 204),
     "oversized batch of labels": (BATCH.replace("Get", "Label"), lambda: bytes(PHOTO_BYTES), 413),
