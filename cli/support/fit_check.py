@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import time
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ class FitCheck:
         self._sample: list[tuple[bytes, int, EncoderIdentity]] = []  # The number breaks ties.
         self._count = 0
         self._has_tokens = False
+        self._started_at = time.monotonic()
 
     def record(self, key: FeatureKey, tokens: int) -> None:
         self._count += 1
@@ -51,7 +53,7 @@ class FitCheck:
             async with aio.timeout(TIMEOUT_S), aclosing(SlidingWindow().map(check, self._sample)) as checks:
                 async for _ in checks:
                     pass
-        if not evicted:
+        if not evicted or not await self._may_have_evicted(cache):
             return ""
         amount = f"{evicted:,}" if checked == self._count else f"about {round(evicted / checked * self._count):,}"
         pooled = ", or store one vector per image, as with edgecache-node --encoder 'siglip2-base?output=pooled'"
@@ -60,3 +62,13 @@ class FitCheck:
             f"Increase the node's --disk{pooled if self._has_tokens else ' or add a node'}. "
             "If they should fit but had been evicted before, run the command again."
         )
+
+    async def _may_have_evicted(self, cache: Client) -> bool:
+        """Return False if every member has run throughout and evicted nothing, so that a missing image was deleted."""
+        elapsed_s = int(time.monotonic() - self._started_at)
+        try:
+            fleet = await cache.fleet()
+        except EdgeCacheError:
+            return True
+        running = [member for member in fleet["members"] if member["state"] != "left"]
+        return any(each.get("recent_evictions") != 0 or each["uptime_s"] < elapsed_s for each in running)

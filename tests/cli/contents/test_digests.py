@@ -185,3 +185,10 @@ async def test_rm_decodes_one_file_at_a_time(run, monkeypatch):
     monkeypatch.setattr(client_digests, "find_related_digests", decode)
     assert (await run("rm", "1.jpg", "2.jpg", "3.jpg"))[0] == 0
     assert counts == [1, 1, 1]
+
+
+async def test_rm_reports_every_copy_of_a_photograph_as_deleted(run, folder):
+    (folder / "copy.jpg").write_bytes(PHOTOS[0])
+    status, output, errors = await run("rm", "1.jpg", "copy.jpg", STORED[0])
+    assert (status, output.count("forgotten"), errors) == (0, 3, "")
+    assert (await run("has", *STORED[:2]))[1] == f"{STORED[0]}  no\n{STORED[1]}  yes  {ROOT}\n"
