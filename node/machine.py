@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .encoders.interface import LocalEncoder, SecondaryEncoder
     from .lookup.access_log import AccessLog
     from .ordering.write_log import WriteLog
+    from .search.label_files import LabelFiles
     from .tiers.cloud.cloud_tier import CloudTier
     from .tiers.memory.memory_store import MemoryStore
     from .tiers.memory.pressure import MemoryReading
@@ -92,7 +93,8 @@ class Machine:
     """Quantizes the encoder's output. Simulations supply a function with a precomputed result."""
 
     address_book: AddressBook = field(default_factory=lambda: AddressBook(None))
-    """Peer addresses from the previous run. The next three fields hold the remaining persistent state."""
+    """Peer addresses from the previous run. The next four fields hold the remaining persistent state."""
     version_store: VersionStore = field(default_factory=lambda: VersionStore(None))
     write_log: WriteLog | None = None
     loss_file: LossFile = field(default_factory=lambda: LossFile(None))
+    label_files: LabelFiles | None = None

@@ -136,10 +136,12 @@ async def import_(cache: Client, arguments: argparse.Namespace) -> int:
         warn(warning)
     counts = job.counts
     if arguments.json:
-        echo(json.dumps({"entries": total, **counts, "warning": warning}))
+        echo(json.dumps({"entries": total, **counts, "withdrawn": job.withdrawn, "warning": warning}))
     else:
-        skipped = (f"{counts[name]:,} {reason}" for name, reason in _SKIPPED.items() if counts[name])
-        say("; ".join([f"imported {counts['stored']:,} of {_count_entries(total)}", *skipped]))
+        details = [f"{counts[name]:,} {reason}" for name, reason in _SKIPPED.items() if counts[name]]
+        if job.withdrawn:
+            details.append(f"removed the withdrawn labels of {_count_entries(job.withdrawn)}")
+        say("; ".join([f"imported {counts['stored']:,} of {_count_entries(total)}", *details]))
     is_partial = job.has_errors or warning or any(counts[name] for name in _INCOMPLETE)
     # Under --max-age, every backup has some expired entries. One that has nothing else restores nothing.
     is_too_old = counts["expired"] and not counts["stored"] and not counts["present"]

@@ -48,6 +48,8 @@ class Import:
         `on_cached` receives the keys and token counts of the entries that the cluster now holds.
         """
         self.counts = dict.fromkeys((*OUTCOMES, "failed"), 0)
+        self.withdrawn = 0
+        """The number of entries that have lost a label. Each also has one of the outcomes in `counts`."""
         self.has_errors = False
         self._core = get_core(cache)
         self._directory = directory
@@ -100,6 +102,7 @@ class Import:
         for payload in batch:
             if format_digest(payload.key.digest) not in skipped:
                 self._on_cached(payload.key, payload.tokens)
+        self.withdrawn += result.withdrawn
         self._count(**{name: getattr(result, name) for name in OUTCOMES})
 
     def _count(self, **counts: int) -> None:

@@ -43,8 +43,10 @@ async def test_label_record_is_rewritten_only_if_its_labels_or_the_age_of_its_fe
         node, features = await start_with_features(cluster)
         put = watch(monkeypatch, node.writes, "put")
         assert [await node.labels.add(features, DOOR) for _ in range(2)] == [True, True]
-        await node.labels.remove(features.key, ImageLabel("gate"))
         assert put.call_count == 1
+        for _ in range(2):  # The first removal is recorded, because a record that has yet to be merged may match it.
+            await node.labels.remove(features.key, ImageLabel("gate"))
+        assert put.call_count == 2
         await node.labels.add(features.with_entry_version(EntryVersion(features.stamp, 1000)), DOOR)
         assert node.store.peek(record_key(features.key).packed).entry_version.created_s == 1000
         node.writes.put = AsyncMock(return_value=PutResult(0, features))

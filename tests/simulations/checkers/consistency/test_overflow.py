@@ -162,9 +162,9 @@ async def encode(node, key):
 
 
 @pytest.mark.parametrize("is_deleted_first", [False, True])
-@pytest.mark.parametrize("delay_s", [0, 30])
+@pytest.mark.parametrize(("delay_s", "pause_s", "answer"), [(0, 1, 5), (30, 1, 5), (30, 20, 9)])
 @in_virtual_time
-async def test_encode_does_not_hide_a_put_whose_tombstone_is_gone(delay_s, is_deleted_first):
+async def test_encode_does_not_hide_a_put_whose_tombstone_is_gone(delay_s, pause_s, answer, is_deleted_first):
     async with (fleet := fleet_with_encoder(8)).cluster as cluster:
         camera, holder = cluster.nodes[:2]
         await asyncio.sleep(20)
@@ -178,8 +178,8 @@ async def test_encode_does_not_hide_a_put_whose_tombstone_is_gone(delay_s, is_de
         await discard_puts(holder)
         await asyncio.sleep(delay_s)
         assert not any(camera.order.tombstones.get(key.packed) for key in keys)
-        _, *found = await asyncio.gather(fleet.pause(1, 1), *(encode(camera, key) for key in keys))
-        assert set(found) == {9}  # The encoder has won the race against the holder.
+        _, *found = await asyncio.gather(fleet.pause(1, pause_s), *(encode(camera, key) for key in keys))
+        assert set(found) == {answer}  # The model answers only if the holder does not.
         await asyncio.sleep(30)
         assert {
             value_of((await node.lookup.find_and_count(key)).payload) for node in cluster.nodes for key in keys
