@@ -30,6 +30,12 @@ class InvalidValue(EdgeCacheError, ValueError):
     """An argument or setting is invalid."""
 
 
+class ChatTooLong(InvalidValue):
+    """A chat does not fit in the model's context."""
+
+    code = "context_length_exceeded"  # As in OpenAI's API.
+
+
 class NotSearchable(InvalidValue):
     """An entry that no search can return was given a label."""
 

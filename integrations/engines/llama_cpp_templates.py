@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from jinja2 import TemplateError
-from llama_cpp.llama_chat_format import Jinja2ChatFormatter
+from llama_cpp.llama_chat_format import Jinja2ChatFormatter, chat_formatter_to_chat_completion_handler
 
 from ...protocol.errors import InvalidValue
 from .llama_cpp_prompts import GRID_MARKER, MARKER, escape_texts, tokenize
@@ -30,8 +31,11 @@ class ChatTemplate:
             )
         self.unrepeated_count = self._count_unrepeated(llama)
         """The number of tokens at the end of a prompt that its follow-up lacks, such as Qwen3.5's `<think>`."""
-        self.answer = self._formatter.to_chat_handler()
-        """llama-cpp-python's own handler, which renders a chat, applies the options and formats the answer."""
+        self.answer = chat_formatter_to_chat_completion_handler(partial(_format, self._formatter))
+        """llama-cpp-python's own handler, which renders a chat, applies the options and formats the answer.
+
+        The template gets the argument `shown_tools` in place of `tools`.
+        """
 
     def adapt(self, llama: Any, chat: Sequence[dict[str, Any]], marker: str) -> list[dict[str, Any]]:
         """Return the result of `split_chat` such that the template writes `marker` for each image, and for no text.
@@ -83,6 +87,13 @@ class ChatTemplate:
             return str(self._formatter(messages=messages).prompt)
         except (TypeError, ValueError, TemplateError):
             return ""
+
+
+def _format(formatter: Jinja2ChatFormatter, shown_tools: object = None, **arguments: Any) -> Any:
+    try:
+        return formatter(**arguments | {"tools": shown_tools})
+    except (TypeError, TemplateError, RecursionError) as error:
+        raise InvalidValue(f"the model's chat template cannot render this chat: {error!s:.200}") from None
 
 
 def _spell(llama: Any, token: int) -> str:

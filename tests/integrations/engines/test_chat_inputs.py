@@ -11,6 +11,7 @@ from edgecache import InvalidValue, Refused, SyncClient, prepare_chat
 
 from tests.kiosks import DIGEST, WIDE, by_url, open_museum, store_as_in_0_12, to_data_url, turn
 from tests.small_vlm import SIDE, WIDTH, draw_png, make_image_processor, open_image
+from tests.spies import watch
 
 
 @pytest.fixture(scope="module")
@@ -345,3 +346,12 @@ def test_unusable_chat_is_refused(site, model, messages, problem):
 def test_another_family_is_sent_to_cached(site):
     with pytest.raises(InvalidValue, match=r"edgecache\.cached"):
         prepare(site, SimpleNamespace(config=SimpleNamespace(model_type="llava")), DIGEST)
+
+
+def test_chat_beyond_the_context_is_refused_before_all_images_are_fetched(site, model, monkeypatch):
+    fetches = watch(monkeypatch, site.client, "get")
+    with pytest.raises(InvalidValue, match="context has room for") as raised:
+        prepare(site, model, *[DIGEST] * 4_000)
+    assert (raised.value.code, fetches.call_count < 1_000) == ("context_length_exceeded", True)
+    with pytest.raises(InvalidValue, match="context has room for"):
+        prepare_chat(model, site.processor, chat(text="word " * 5_000), client=site.client)

@@ -26,7 +26,7 @@ def render(folder, content, messages):
     """Return the model and its prompt, for a template that writes `content` for each message."""
     source = f"{{% for m in messages %}}{{{{ m.role }}}}:{content};{{% endfor %}}"
     llama = load_llama(save_language_model(folder / "model.gguf", "qwen2vl", template=source))
-    chat = ChatTemplate(llama).adapt(llama, split_chat(messages, is_trusted=False)[0], MARKER)
+    chat = ChatTemplate(llama).adapt(llama, split_chat(messages, 512, is_trusted=False)[0], MARKER)
     return llama, Jinja2ChatFormatter(source, "", "")(messages=chat).prompt
 
 

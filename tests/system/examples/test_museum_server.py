@@ -1,12 +1,15 @@
 """examples/museum_server.py on a keyed kiosk, through OpenAI's client. `make test-kiosk` runs these tests."""
 
+import http.client
+import json
 import os
 import secrets
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -124,7 +127,7 @@ def test_option_that_the_model_lacks_is_refused_with_its_cause(client):
 
 
 def test_caller_needs_the_api_key(client):
-    with pytest.raises(openai.AuthenticationError):
+    with pytest.raises(openai.AuthenticationError, match="API_KEY"):
         ask(client.with_options(api_key="wrong"), by_digest(b"unknown"))
 
 
@@ -142,3 +145,112 @@ def test_namespace_and_read_only_token_confine_a_kiosk_to_its_catalog(site, clie
             ask(public, by_digest(PRIVATE))
         with pytest.raises(openai.PermissionDeniedError):
             ask(public, UPLOAD)
+
+
+HELLO = {"role": "user", "content": "Hi"}
+LETTERS = {"grammar": "root ::= [a-z]{8}"}
+
+
+def start_post(client, length, key="secret"):
+    connection = http.client.HTTPConnection(client.base_url.host, client.base_url.port, timeout=30)
+    connection.request(
+        "POST", "/v1/chat/completions", None, {"Authorization": f"Bearer {key}", "Content-Length": length}
+    )
+    return connection
+
+
+def post(client, body):
+    with closing(start_post(client, len(body))) as connection:
+        connection.send(body)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def test_conversation_continues_from_the_answers_that_the_client_returns(client):
+    tools = [{"type": "function", "function": {"name": "ring_bell"}}]
+    messages = [{"role": "developer", "content": [{"type": "text", "text": "Be brief."}]}]
+    messages.append(turn("user", by_digest(WIDE, "original"), "What?"))
+    chat = partial(client.chat.completions.create, model="guide", messages=messages, temperature=None, stop=None)
+    messages += [chat(extra_body=LETTERS, presence_penalty=None).choices[0].message.model_dump(), HELLO]
+    calling = chat(tools=tools, tool_choice=tools[0], max_tokens=30).choices[0].message
+    messages += [calling.model_dump(), {"role": "tool", "tool_call_id": calling.tool_calls[0].id, "content": "Rung."}]
+    schema = {"name": "mood", "schema": {"enum": ["calm"]}}
+    response = chat(response_format={"type": "json_schema", "json_schema": schema})
+    assert json.loads(response.choices[0].message.content) == "calm"
+
+
+@pytest.mark.parametrize("length", [5000, 20_000_000])
+def test_overflow_has_the_code_of_openai(client, length):
+    with pytest.raises(openai.BadRequestError) as raised:
+        ask(client, "a" * length)
+    assert raised.value.code == "context_length_exceeded"
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "cause"),
+    [
+        (b"[]", 400, "JSON object"),
+        (b"{", 400, "Expecting"),
+        (b"[" * 50_000, 400, "nested too deeply"),
+        (b"[" + b"[]," * 1_000_000 + b"[]]", 413, "values"),
+        (b'{"temperature": NaN}', 400, "not valid JSON"),
+        (json.dumps({"messages": [HELLO], "temperature": UPLOAD}).encode(), 400, "temperature"),
+        (json.dumps({"messages": [HELLO], "stop": "a" * 2_000_000}).encode(), 413, "options"),
+        (json.dumps({"messages": [HELLO], "n": 2}).encode(), 400, "one answer"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_malformed_request_gets_its_cause_and_no_echo(client, body, status, cause):
+    actual, text = post(client, body)
+    assert (actual, cause in text, len(text) < 300) == (status, True, True)
+
+
+def test_body_is_refused_by_its_headers(client):
+    with closing(start_post(client, 1 << 30, "wrong")) as connection:
+        assert connection.getresponse().status == 401
+    with closing(start_post(client, 1 << 30)) as connection:
+        connection.send(b"{")
+        assert connection.getresponse().status == 413
+
+
+@pytest.mark.parametrize(("count", "sent"), [(32, 1), (2, (32 << 20) - 1)], ids=["chats", "bytes"])
+def test_requests_in_flight_are_bounded_until_their_callers_leave(client, count, sent):
+    hello = json.dumps({"messages": [HELLO], **LETTERS}).encode()
+    with ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(closing(start_post(client, 32 << 20))).send(bytes(sent))
+        until(lambda: post(client, hello)[0] == 429, "a refusal")
+    until(lambda: post(client, hello)[0] == 200, "an answer")
+
+
+def test_error_after_the_first_words_reaches_the_client(client):
+    options = {"stream": True, "extra_body": {"grammar": 'root ::= "a"', "min_tokens": 5}}
+    with pytest.raises(openai.APIError, match="no token can continue"):
+        list(client.chat.completions.create(model="guide", messages=[HELLO], **options))
+
+
+def test_waiting_stream_keeps_its_image_and_follows_one_that_was_abandoned(site, client):
+    photograph = draw_png(100, 100, seed=3)
+    chat = partial(client.chat.completions.create, model="guide", stream=True)
+    with SyncClient(site.url, cluster_key=site.key) as owner:
+        features = owner.encode(photograph)
+        first = chat(messages=[HELLO], extra_body={"grammar": "root ::= [a-z]{1900}"})
+        second = chat(messages=[turn("user", by_digest(photograph))], extra_body=LETTERS)
+        assert owner.forget(features.key.digest)
+    first.close()
+    assert len("".join(chunk.choices[0].delta.content or "" for chunk in second)) == 8
+
+
+def test_routes_that_bypass_the_checks_are_absent(client):
+    assert client.models.list().data
+    with pytest.raises(openai.NotFoundError):
+        client.completions.create(model="guide", prompt="Hi")
+
+
+def test_streamed_tool_call_is_joined_by_the_client(client):
+    parameters = {"type": "object", "properties": {"room": {"const": 3}}, "required": ["room"]}
+    tools = [{"type": "function", "function": {"name": "ring_bell", "parameters": parameters}}]
+    with client.chat.completions.stream(model="guide", messages=[HELLO], tools=tools, tool_choice="required") as stream:
+        (call,) = stream.get_final_completion().choices[0].message.tool_calls
+    assert (call.function.name, call.id.count("ring_bell")) == ("ring_bell", 1)
+    assert json.loads(call.function.arguments) == {"room": 3}
