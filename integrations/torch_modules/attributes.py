@@ -22,7 +22,6 @@ from ..guards import HidingDict
 from ..model_cache import ModelCache
 
 SAVED_WRAPPERS_ATTRIBUTE: Final = "_edgecache_wrappers"
-_COPY_METHODS: Final = frozenset({"__deepcopy__", "__getstate__", "__reduce__", "__reduce_ex__", "__setstate__"})
 
 _replacing = threading.RLock()
 
@@ -97,7 +96,7 @@ class Attributes(HidingDict):
         for name, value in list(dict.items(self)):
             if name == SAVED_WRAPPERS_ATTRIBUTE or _is_automatic_cache(value):
                 continue
-            if not stands_for_method(value, name, self) or (value.is_saved and _copies_itself(type(value.module))):
+            if not stands_for_method(value, name, self):
                 listed[name] = value
             elif value.is_saved:
                 saved[name] = value
@@ -165,15 +164,6 @@ def stands_for_method(value: Any, name: str, attributes: dict[str, Any]) -> bool
 
 def _is_automatic_cache(value: Any) -> bool:
     return issubclass(type(value), ModelCache) and value.is_automatic  # `isinstance` raises for a dead weak proxy.
-
-
-def _copies_itself(cls: type) -> bool:
-    """Return whether deep copies or pickles may avoid the methods of `nn.Module`, and so lose hidden wrappers."""
-    for base in cls.__mro__:
-        is_standard = base is object or base.__module__.startswith("torch.nn.modules.")
-        if not is_standard and not _COPY_METHODS.isdisjoint(vars(base)):
-            return True
-    return False
 
 
 class _SoleOwner:

@@ -107,8 +107,13 @@ class Copying(Encoder):
         return twin
 
 
+class Updating(Encoder):
+    def __setstate__(self, state):
+        vars(self).update(state)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("cls", [Encoder, Restoring, Saving, Copying])
+@pytest.mark.parametrize("cls", [Encoder, Updating])
 @pytest.mark.parametrize("how", ["explicit", "old pickle"])
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, reload, lambda model: reload(model.forward).module])
 def test_deep_copies_and_pickles_stay_cached(cls, how, duplicate):
@@ -116,10 +121,23 @@ def test_deep_copies_and_pickles_stay_cached(cls, how, duplicate):
     assert is_cached(duplicate(duplicate(model)))
 
 
-def test_deep_copy_of_a_model_that_was_parametrized_later_keeps_its_wrapper():
+@pytest.mark.parametrize("cls", [Restoring, Saving, Updating, Copying])
+@pytest.mark.parametrize("prepare", [lambda model: model, copy.deepcopy, reload])
+def test_shallow_copy_of_a_class_that_copies_itself_runs_its_own_layers(cls, prepare):
+    model = prepare(edgecache.cached(cls().eval(), client=FakeClient()))
+    features = model(PIXELS)
+    twin = copy.copy(model)
+    twin._modules = twin._modules | {"after": nn.Tanh()}
+    for call in twin, twin.forward:
+        assert torch.equal(call(PIXELS), features.tanh())
+    assert torch.equal(model(PIXELS), features)
+
+
+def test_deep_copy_of_a_model_that_was_parametrized_later_can_be_cached_again():
     model = edgecache.cached(nn.Conv2d(3, 4, 7), client=FakeClient())
     twin = copy.deepcopy(parametrize.register_parametrization(model, "bias", nn.Tanh()))
-    assert [method.module for method in find_cached_methods(twin)] == [twin]
+    assert not find_cached_methods(twin)
+    assert [method.module for method in find_cached_methods(edgecache.cached(twin, client=FakeClient()))] == [twin]
 
 
 @pytest.mark.parametrize("how", ["found", "known", "explicit"])
