@@ -85,6 +85,7 @@ def _shrink(contents: bytes, side: int) -> bytes:
     if scale < 1:  # From Pillow 13.1 on, `thumbnail` can round a side down to 0.
         size = max(1, round(scale * image.width)), max(1, round(scale * image.height))
         image = image.resize(size, reducing_gap=2.0)
+    image = image.copy()  # Saving calls the decoder of an opened file again, and WebP's fails without its `info`.
     image.info.clear()
     file = io.BytesIO()
     image.save(file, "JPEG", quality=JPEG_QUALITY)
