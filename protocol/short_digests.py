@@ -31,6 +31,8 @@ class Expansion(NamedTuple):
     outcome: Outcome
     digest: str | None = None
     problem: str = ""
+    is_miss: bool = False
+    """Whether no image has matched. Digits that are refused although they match are no miss."""
 
 
 IN_NAMESPACE = Expansion(Outcome.REFUSED, problem="a namespace cannot be listed, so pass the whole digest")
@@ -67,9 +69,10 @@ class ShortDigestMatcher:
         if len(matches) > 1:
             return Expansion(Outcome.REFUSED, problem="several images have this short digest; pass more digits")
         if not matches and warning:
-            return Expansion(Outcome.INCONCLUSIVE, problem=f"no reachable member has this short digest; {warning}")
+            problem = f"no reachable member has this short digest; {warning}"
+            return Expansion(Outcome.INCONCLUSIVE, problem=problem, is_miss=True)
         if not matches:
-            return Expansion(Outcome.MISSING, problem=NO_MATCH)
+            return Expansion(Outcome.MISSING, problem=NO_MATCH, is_miss=True)
         # The intended image may be on the absent member. One of a million others then has the same 8 digits with a
         # probability of 2e-4, and the same 12 with one of 4e-9.
         if warning and len(_digits_of(short)) < PRINTED_DIGITS:

@@ -56,6 +56,10 @@ class RetryFilter:
             elif image in self._retry_until:
                 self._retry_until[image] = self._clock() + RETRY_S_MAX
 
+    def expect_retry(self, image: bytes) -> None:
+        """Note that an upload of `image` was answered, but that its client will have to repeat it."""
+        self._retry_until[image] = self._clock() + RETRY_S_MAX
+
     def tracks_any(self, images: list[bytes]) -> bool:
         """Return whether any of `images` has been missed or is being uploaded. For the others, `admit` ignores hits."""
         return not (self._retry_until.keys().isdisjoint(images) and self._uploads.keys().isdisjoint(images))

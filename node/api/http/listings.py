@@ -64,7 +64,7 @@ async def expand_short_digest(node: Backend, short: str, query: FeatureQuery, *,
         expansion = await _search_listing(node, short) if query.namespace is None else IN_NAMESPACE
     if expansion.digest is not None:
         return bytes.fromhex(expansion.digest)
-    if counts_miss and expansion.outcome is not Outcome.REFUSED:
+    if counts_miss and expansion.is_miss:
         node.lookup.counter.record_keyless_miss(time.perf_counter() - started)
     detail = f"{short}: {expansion.problem}"
     if expansion.outcome is Outcome.INCONCLUSIVE:
