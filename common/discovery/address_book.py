@@ -34,10 +34,12 @@ class SavedPeer(msgspec.Struct, frozen=True):
     is_recopied: bool = False
     replicated_at_s: int | None = None
     """The Unix time at which this node first found the peer to be replicated, but not recopied."""
+    encoder: str = ""
+    """The name of the default encoder that it reported in this boot, if this node has asked."""
 
     def __post_init__(self) -> None:
         host, port = self.address
-        for text in (self.id, self.name, self.boot, host):
+        for text in (self.id, self.name, self.boot, host, self.encoder):
             if len(text) > TEXT_CHARS_MAX or not text.isprintable():
                 raise ValueError(f"{text[:80]!a}: expected at most {TEXT_CHARS_MAX} printable characters")
         if not 0 <= self.incarnation <= INCARNATION_MAX:
