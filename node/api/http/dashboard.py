@@ -9,8 +9,8 @@ from pathlib import Path
 from aiohttp import hdrs, web
 
 _SCRIPTS = (
-    "dom.js", "api.js", "sha256.js", "charts.js", "fleet.js", "labels.js", "pictures.js", "hashes.js", "explore.js",
-    "main.js",
+    "dom.js", "api.js", "sha256.js", "charts.js", "fleet.js", "labels.js", "pictures.js", "refusals.js", "hashes.js",
+    "explore.js", "main.js",
 )  # fmt: skip
 
 

@@ -5,12 +5,14 @@ import os
 from contextlib import asynccontextmanager
 
 import aiohttp
+import numpy as np
 import pytest
 from aiohttp import web
 from edgecache import Client
-from edgecache.cli.search import browse_proxy
+from edgecache.cli.search import browse_proxy, previews
 from edgecache.client.client import get_core
 from edgecache.common.network.cluster_key import READ_ONLY_PREFIX
+from edgecache.encoder.images.decoding import FORMATS
 from edgecache.protocol.keys import digest_of, format_digest
 from edgecache.protocol.listing import ListingMediaType
 from PIL import Image
@@ -243,3 +245,54 @@ async def test_listing_needs_a_prefix_and_has_no_features(run, url, session, tmp
     page = await (await session.get(url / "v1/entries", params={"prefix": digest[7:15]}, headers=headers)).json()
     assert [entry["digest"] for entry in page["entries"]] == [digest]
     assert (await session.post(url / "v1/entries")).status == 405
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FORMATS)
+async def test_every_format_has_both_previews_at_any_size(browser, run, url, tmp_path, monkeypatch, kind):
+    monkeypatch.setitem(previews.SIDES, "small", 32)
+    monkeypatch.setitem(previews.SIDES, "large", 128)
+    for side in (16, 64, 256):
+        image, path = Image.new("L" if kind == "PGM" else "RGB", (2 * side, side), "gray"), tmp_path / f"{side}.{kind}"
+        (pytest.importorskip("pillow_heif").from_pillow(image) if kind == "HEIC" else image).save(path)
+    assert (await run("put", "--label", tmp_path))[0] == 0
+    async with open_page(browser, url, DESKTOP) as page:
+        await page.wait_for("Healthy")
+        await page.submit(text="a cat")
+        await page.wait_until(
+            f"{TILES} == 3 && [...document.querySelectorAll('.frame')].every(each => each.firstChild)"
+        )
+        tiles = await page.evaluate("[...document.querySelectorAll('#matches img')].map(each => each.naturalHeight)")
+        assert sorted(tiles) == [16, 32, 32]
+        enlarged = []
+        for number in (1, 2, 3):
+            await page.activate(f"#matches li:nth-child({number}) .frame")
+            await page.wait_until("byId('viewer').open && byId('enlarged').textContent != 'Loading…'")
+            enlarged.append(await page.evaluate("byId('enlarged').firstChild.naturalHeight"))
+            await page.activate("#close-viewer")
+            await page.wait_until("!history.state.enlarged")
+        assert sorted(enlarged) == [16, 64, 128]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_browse", [True, False], ids=["browse", "dashboard"])
+async def test_photo_whose_put_is_away_is_searched_with_new_features(
+    browser, run, url, cluster, node, tmp_path, monkeypatch, is_browse
+):
+    monkeypatch.setattr("edgecache.node.peers.deadline.WAIT_DEFAULT_S", 0.0)
+    await index(run, tmp_path, ["a.png"])
+    Image.new("RGB", (9, 9)).save(photo := tmp_path / "photo.png")
+    digest = digest_of(photo.read_bytes())
+    kitchen = await cluster.add_peer(node)
+    async with Client(os.environ["EDGECACHE_URL"]) as cache:
+        await cache.put(digest, np.ones((4, 8), np.float32), encoder=str(OWN))
+    node.store.remove(digest + OWN.digest, "capacity")
+    await cluster.lose(node, kitchen)
+    async with open_page(browser, url if is_browse else os.environ["EDGECACHE_URL"], DESKTOP) as page:
+        await page.wait_for("Degraded")
+        misses = node.stats.misses
+        await page.drop(photo)
+        await page.wait_for("Closest to photo.png")
+        assert "a.png" in await page.evaluate("byId('matches').innerText")
+        assert "so it was encoded again" in await page.evaluate("byId('search-warning').innerText")
+    assert (node.stats.misses - misses, digest + OWN.digest in node.store) == (1, False)

@@ -9,26 +9,6 @@ const BROWSE_IS_OLDER = "edgecache browse is older than this node. Upgrade edgec
 const GATEWAY_STATUSES = [502, 503, 504];
 const NPY_HEADER_BYTES = 256;
 
-// The node's own explanations of these problems are for programmers, and name HTTP parameters or curl commands.
-const MESSAGES = {
-  ambiguous_encoder: "Several encoders could serve this search. Choose one from the list.",
-  unknown_encoder: "No device runs this encoder. Choose another, or start a node with --encoder.",
-  insufficient_scope: "Not cached. This token is read-only, so it cannot encode. Use one from: edgecache key token --search FILE",
-};
-// A node treats a description as a kind of image, so the same code means something else for each.
-const FILE_MESSAGES = {
-  not_an_image: "This file is not an image. Choose a JPEG, PNG or WebP file.",
-  unsupported_format: "The node cannot read this format. Save the picture as JPEG, PNG or WebP.",
-  corrupt_data: "The node finds no readable image in this file. Choose a complete JPEG, PNG or WebP file.",
-};
-const NO_TEXT_SEARCH = "This encoder cannot search by description. Drop an image or paste a hash instead. "
-  + "Descriptions need a node with --encoder siglip2-base and the text extra.";
-const TEXT_MESSAGES = {
-  too_large: "This description is too long. Shorten it to a sentence or two.",
-  unsupported_format: NO_TEXT_SEARCH,
-  corrupt_data: NO_TEXT_SEARCH,
-};
-
 const hasToken = () => Boolean(sessionStorage.getItem(TOKEN_KEY));
 
 /** A failed request. `status` is 0 without a response, and `code` is empty unless the node itself has refused it. */
@@ -42,10 +22,10 @@ class ApiError extends Error {
 }
 
 function describeProblem(status, {code, detail}) {
-  if (status === 401) return "The node requires a token. Sign in again.";
-  if (code) return MESSAGES[code] ?? detail;
-  if (GATEWAY_STATUSES.includes(status)) return NOT_RESPONDING;
-  if (detail) return detail;
+  if (Object.hasOwn(MESSAGES, code)) return MESSAGES[code];
+  if (status === 401) return NEEDS_TOKEN;
+  if (!code && GATEWAY_STATUSES.includes(status)) return NOT_RESPONDING;
+  if (!code && HAS_PREVIEWS && detail) return detail;  // `edgecache browse` words its own refusals for this page.
   if (status === 413) return "The proxy in front of the node refuses a file this large. Choose a smaller one.";
   if (HAS_PREVIEWS && [404, 405].includes(status)) return BROWSE_IS_OLDER;
   return `The request was refused with HTTP status ${status}`;

@@ -96,6 +96,8 @@ const formatPercent = (part, whole) => whole > 0 ? `${Number((100 * part / whole
 const formatTime = seconds => new Date(1000 * seconds).toLocaleString([], {dateStyle: "medium", timeStyle: "medium"});
 const plural = (count, noun) => `${formatCount(count)} ${noun}${count === 1 ? "" : "s"}`;
 const sentences = (...parts) => parts.filter(Boolean).join(" ");
+// A final period would be pasted along with a command.
+const toSentence = text => text && text[0].toUpperCase() + text.slice(1) + (/\.$|edgecache (?!.*\. )/.test(text) ? "" : ".");
 const quoteArgument = text => /^[\w:./@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 
 function formatUnits(value, units) {
