@@ -5,10 +5,23 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Iterable
 
+LIBRARY_NOTICE = (
+    "the feature library's entries are not searched unless a device holds them; "
+    "to search all, index their files with edgecache put --label"
+)
 _NAMES_SHOWN_MAX = 5
 
 
-def describe_gaps(compared: int, unread: int, asked: int, answered: int, opening: Collection[str] = ()) -> str:
+def describe_gaps(
+    compared: int,
+    unread: int,
+    asked: int,
+    answered: int,
+    opening: Collection[str] = (),
+    *,
+    encoder: str = "",
+    other_weights: str = "",
+) -> str:
     """Return a warning for the counters of a partial search, or an empty string if it was complete."""
     gaps = []
     if opening:  # Such a member cannot count its unread images.
@@ -20,6 +33,12 @@ def describe_gaps(compared: int, unread: int, asked: int, answered: int, opening
         )
     if answered < asked:
         gaps.append(f"{answered} of {asked} other members responded")
+    if other_weights:
+        gaps.append(
+            f"some labeled images are indexed only under {other_weights} (index them with: "
+            f"edgecache put --label --encoder {shlex.quote(encoder)} FOLDER; if you no longer need that version, "
+            f"delete it with: edgecache clear --encoder {shlex.quote(other_weights)})"
+        )
     return f"the results may be incomplete: {'; '.join(gaps)}" if gaps else ""
 
 

@@ -72,6 +72,8 @@ async def similar(cache: Client, arguments: argparse.Namespace) -> int:
 
         await write_sheet(arguments.sheet, image or f'"{text}"', query, results, names)
     _suggest_names(arguments, results, names)
+    if results.notice:
+        warn(results.notice)
     if results.lost:
         warn(describe_losses(results.lost))
 
@@ -178,12 +180,22 @@ def _hash_query(query: str | memoryview) -> bytes:
 def _print_results(arguments: argparse.Namespace, results: similarity.Similar, names: dict[str, list[str]]) -> None:
     if arguments.json:
         _print_json(results, names)
-    elif is_terminal():
+        return
+    _print_own_labels(results)
+    if is_terminal():
         _print_table(results, names, shows_file_times=_is_filtered(arguments))
         if results and (footer := format_footer(results.encoder)):
             say(footer)
     else:
         _print_lines(results, names, shows_file_times=_is_filtered(arguments))
+
+
+def _print_own_labels(results: similarity.Similar) -> None:
+    """Name the query if it is indexed. In a pipe, that goes to stderr, so that each line of stdout is a match."""
+    texts = dict.fromkeys(describe_label(label, shows_file_time=False) for label in results.labels)
+    if texts:
+        report = say if is_terminal() else warn
+        report(escape_controls(f"this is {', '.join(texts)}"))
 
 
 def _print_json(results: similarity.Similar, names: dict[str, list[str]]) -> None:
@@ -196,9 +208,9 @@ def _print_json(results: similarity.Similar, names: dict[str, list[str]]) -> Non
         }
         for result in results
     ]
-    fields = "compared", "unread", "asked", "answered", "warning", "encoder", "lost"
+    fields = "compared", "unread", "asked", "answered", "warning", "encoder", "lost", "other_weights", "notice"
     counts = {name: getattr(results, name) for name in fields}
-    echo(json.dumps({"similar": rows, **counts}))
+    echo(json.dumps({"similar": rows, **counts, "labels": list(map(label_to_dict, results.labels))}))
 
 
 def _print_lines(results: similarity.Similar, names: dict[str, list[str]], *, shows_file_times: bool) -> None:

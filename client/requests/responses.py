@@ -172,6 +172,9 @@ def parse_similar(response: HttpResponse) -> Similar:
     matches.encoder = f"{body.encoder}@{body.version}" if body.encoder else ""
     matches.compared, matches.unread = body.compared, body.unread
     matches.lost = body.lost
+    matches.other_weights = body.other_weights
+    matches.notice = body.notice
+    matches.labels = tuple(body.labels)
     matches.opening = tuple(body.opening)
     matches.asked, matches.answered = body.asked, body.answered
     return matches

@@ -18,6 +18,9 @@ from .index import SimilarityResult
 from .vectors import select_best
 
 if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
     from ...protocol.labels import ImageLabel, LabelQuery
     from ...protocol.messages import SimilarResult
     from ...protocol.payload import Payload
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from ..peers.reachability import Reachability
     from .index import SimilarityIndex
     from .label_store import LabelStore
+    from .other_weights import OtherWeights
 
 # The timeout per member, which bounds the delay from a hung one. Members respond with what they have indexed by then.
 MEMBER_TIMEOUT_S = 2.0
@@ -43,10 +47,16 @@ class ClusterSimilarity:
     """Merges the best matches of this node and up to `FANOUT_MAX` members, and looks up their labels."""
 
     def __init__(
-        self, index: SimilarityIndex, selector: PeerSelector, labels: LabelStore, reachability: Reachability
+        self,
+        index: SimilarityIndex,
+        other_weights: OtherWeights,
+        selector: PeerSelector,
+        labels: LabelStore,
+        reachability: Reachability,
     ) -> None:
         self._reachability = reachability
         self.index = index
+        self._other_weights = other_weights
         self._selector = selector
         self._labels = labels
 
@@ -80,7 +90,7 @@ class ClusterSimilarity:
 
         async def query_node(node: NodeId, round_s: float) -> None:
             if node == me:
-                ranking.add(me, await self.index.search(key, query, ranking.depth, round_s, pooling, where), 0)
+                ranking.add(me, await self.search_locally(key, query, ranking.depth, round_s, pooling, where), 0)
                 return
             member_s, offset, response = min(MEMBER_TIMEOUT_S, round_s), ranking.offset, None
             with suppress(TimeoutError):
@@ -102,6 +112,36 @@ class ClusterSimilarity:
         result = ranking.to_result(len(unanswered.union(members)), len(nodes) - len(ranking.incomplete), where)
         opening = [self._reachability.name if node == me else peers.name(node) for node in ranking.select_opening()]
         return replace(result, opening=opening)
+
+    async def search_locally(
+        self,
+        key: bytes,
+        query: NDArray[np.float32],
+        count: int,
+        wait_s: float,
+        pooling: Pooling,
+        where: LabelQuery | None,
+    ) -> SimilarityResult:
+        """Search this node's index, and look for labeled images that only other weights have, both within `wait_s`."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + wait_s
+        result = await self.index.search(key, query, count, wait_s, pooling, where)
+        try:
+            other = await self._other_weights.find(key[DIGEST_BYTES:], where, deadline - now())
+        except TimeoutError:
+            return replace(result, unread=max(1, result.unread))
+        return result if other is None else replace(result, other_weights=other.digest)
+
+    async def read_own_labels(self, payload: Payload, scope: LookupScope, wait_s: float) -> list[ImageLabel]:
+        """Return the labels of the query image, which `search` never returns."""
+        digest = payload.key.digest
+        scope = LookupScope.LOCAL if scope is LookupScope.LOCAL else LookupScope.CLUSTER
+        found = await self._labels.get_many([digest], payload.key.encoder, scope, LABEL_WAIT_SHARE * wait_s)
+        return found.get(digest) or []
+
+    async def close(self) -> None:
+        await self.index.close()
+        await self._other_weights.close()
 
 
 class _Ranking:
@@ -172,7 +212,8 @@ class _Ranking:
         unread = sum(result.unread for result in self._latest.values()) + self._count_unfilled()
         if responded == queried:
             unread += len(found) - len(labels)
-        return SimilarityResult(found, compared, unread, queried, responded, labels)
+        other_weights = max((result.other_weights for result in self._latest.values()), default=b"")
+        return SimilarityResult(found, compared, unread, queried, responded, labels, other_weights=other_weights)
 
     def _select_unpruned(self) -> list[tuple[bytes, float]]:
         # Beyond `depth`, some node may have a better image that it has not returned yet.
@@ -192,4 +233,6 @@ def _parse_response(response: SimilarResult | None) -> SimilarityResult | None:
         return None
     digests = (response.digests[at : at + DIGEST_BYTES] for at in range(0, len(response.digests), DIGEST_BYTES))
     found = list(zip(digests, response.cosines, strict=True))
-    return SimilarityResult(found, response.compared, response.unread, is_opening=response.is_opening)
+    return SimilarityResult(
+        found, response.compared, response.unread, is_opening=response.is_opening, other_weights=response.other_weights
+    )

@@ -12,13 +12,13 @@ from ....protocol.input_tensor import DIM_MAX
 from .response import PeerResponse
 
 if TYPE_CHECKING:
-    from ...search.index import SimilarityIndex
+    from ...search.cluster_search import ClusterSimilarity
     from ...validity.persistent_state import PersistentState
     from .responder import Responder
 
 
 class SearchHandler:
-    def __init__(self, similarity: SimilarityIndex, persistence: PersistentState) -> None:
+    def __init__(self, similarity: ClusterSimilarity, persistence: PersistentState) -> None:
         self._similarity = similarity
         self._persistence = persistence
 
@@ -32,14 +32,13 @@ class SearchHandler:
             raise RemoteProtocolError(f"the similarity query ({len(blob)} bytes) is not a valid float32 vector")
         depth = request.offset + request.count
         # Half of the time is reserved for the comparison and the response.
-        found = await self._similarity.search(
+        found = await self._similarity.search_locally(
             request.key, mean.astype(np.float32), depth, request.timeout_ms / 2000, request.pooling, request.where
         )
         page = found.found[request.offset :]
         digests, cosines = [digest for digest, _ in page], [cosine for _, cosine in page]
         is_partial = self._persistence.has_hidden_entries
-        return PeerResponse(
-            messages.SimilarResult(
-                b"".join(digests), cosines, found.compared, found.unread, is_partial, found.is_opening
-            )
+        result = messages.SimilarResult(
+            b"".join(digests), cosines, found.compared, found.unread, is_partial, found.is_opening, found.other_weights
         )
+        return PeerResponse(result)

@@ -79,7 +79,7 @@ async def test_image_on_two_members_has_the_better_of_their_cosines():
         node, features = await start_with_features(cluster)
         await cluster.add_peer(node, encoder=None)
         node.similarity.index.search = AsyncMock(return_value=SimilarityResult([(key(1).digest, 0.9)], 1, 0))
-        response = Mock(digests=key(1).digest, cosines=[0.8], compared=1, unread=0, is_partial=False)
+        response = Mock(digests=key(1).digest, cosines=[0.8], compared=1, unread=0, is_partial=False, other_weights=b"")
         node.peers.find_similar = AsyncMock(return_value=response)
         result = await node.similarity.search(features, 1, scope=LookupScope.CLUSTER, wait_s=1)
         assert result.found == [(key(1).digest, 0.9)]

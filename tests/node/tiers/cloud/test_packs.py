@@ -35,6 +35,19 @@ async def test_features_are_read_out_of_packs_by_range() -> None:
         assert tier.should_query(entries[8].key.packed, encode_s=0.2)
 
 
+@pytest.mark.parametrize("has_packs", [False, True])
+@in_virtual_time
+async def test_only_the_first_question_about_a_library_lists_the_bucket(has_packs) -> None:
+    async with cloud() as (tier, objects):
+        if has_packs:
+            await packed(objects, payload(1))
+        assert await tier.has_library(ENCODER.digest) is has_packs
+        await asyncio.sleep(REFRESH_S + 1)
+        calls_before = len(objects.calls)
+        assert await tier.has_library(ENCODER.digest) is has_packs
+        assert len(objects.calls) == calls_before
+
+
 @in_virtual_time
 async def test_idle_node_finds_a_new_pack_and_does_not_upload_its_entries() -> None:
     async with cloud() as (tier, objects):
