@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from ..lookup.encoder_queue import Encoder
+from ..lookup.encoding.encoder_queue import Encoder
 
 if TYPE_CHECKING:
     from ...common.model_source import ModelSource

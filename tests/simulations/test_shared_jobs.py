@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from edgecache.compat import aio
-from edgecache.node.lookup import delegation
+from edgecache.node.lookup.encoding import delegation
 from edgecache.node.peers.work_sharing.offer_table import DelegationPolicy
 from edgecache.protocol.errors import EncoderBusy, StaysHere, UndecodableImage
 from edgecache.simulations.machines.links import LINKS, MEGABIT

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from edgecache.common.transfer_progress import limit_silence, report_progress
-from edgecache.node.lookup.race import RENEWAL_INTERVAL_S
+from edgecache.node.lookup.encoding.race import RENEWAL_INTERVAL_S
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.peers.peers import STALL_MIN_S
 from edgecache.protocol.noted_arrays import ANY_TOKENS, attach_note

@@ -5,7 +5,7 @@ import base64
 
 import pytest
 from edgecache import NoNodeAnswers, Overloaded, Refused
-from edgecache.node.lookup import delegation
+from edgecache.node.lookup.encoding import delegation
 from edgecache.protocol.http import (
     DELEGATE_HEADER,
     HAS_IMAGE_HEADER,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.node.discovery.dial_failures import DialFailures
-from edgecache.node.lookup.encoder_queue import EncoderQueue
+from edgecache.node.lookup.encoding.encoder_queue import EncoderQueue
 from edgecache.node.peers.reachability import Reachability
 from edgecache.node.peers.replication.placement import Placement
 from edgecache.node.peers.replication.repair_requester import RepairRequester

@@ -11,31 +11,31 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...protocol import payload as payloads
-from ...protocol.errors import EncoderBusy, EncoderOverloaded, EncoderUnavailable
-from ...protocol.features import Source
-from ...protocol.noted_arrays import get_note
-from ...protocol.pixel_uploads import is_pixel_upload
-from ..peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveMiss
-from ..peers.work_sharing.offer_table import BULK_ROUNDS_MAX, Load
-from ..tiers.tiered_store import DISK_TIMEOUT_S
+from ....protocol import payload as payloads
+from ....protocol.errors import EncoderBusy, EncoderOverloaded, EncoderUnavailable
+from ....protocol.features import Source
+from ....protocol.noted_arrays import get_note
+from ....protocol.pixel_uploads import is_pixel_upload
+from ...peers.inconclusive import LISTED_NODES_MAX, RETRY_S, InconclusiveMiss
+from ...peers.work_sharing.offer_table import BULK_ROUNDS_MAX, Load
+from ...tiers.tiered_store import DISK_TIMEOUT_S
+from ..results import FoundFeatures, LookupScope, Request, Requester
+from ..tickets import Abandoned, Ticket
+from ..tier_search import Tiers, TierSearch
 from .conversion_fallback import ConversionFallback
 from .delegation import LocalWorker, NoWorker
 from .race import EncodeRace, RaceState
-from .results import FoundFeatures, LookupScope, Request, Requester
-from .tickets import Abandoned, Ticket
-from .tier_search import Tiers, TierSearch
 
 if TYPE_CHECKING:
-    from ...common.stats import RequestObserver, Stats
-    from ...protocol.keys import FeatureKey
-    from ...protocol.payload import Payload
-    from ..peers.replication.replicator import Replicator
-    from ..peers.work_sharing.lease_coordinator import LeaseCoordinator
-    from ..writes.fills import FillGate
+    from ....common.stats import RequestObserver, Stats
+    from ....protocol.keys import FeatureKey
+    from ....protocol.payload import Payload
+    from ...peers.replication.replicator import Replicator
+    from ...peers.work_sharing.lease_coordinator import LeaseCoordinator
+    from ...writes.fills import FillGate
+    from ..flights import Search
     from .delegation import Delegator
     from .encoder_queue import EncoderQueue
-    from .flights import Search
 
 
 class MissHandler:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from ...common.tasks import offload_if_large
-from ...protocol.features import Source
-from ..validity.conversions import ConversionTable, convert
-from .results import FoundFeatures
+from ....common.tasks import offload_if_large
+from ....protocol.features import Source
+from ...validity.conversions import ConversionTable, convert
+from ..results import FoundFeatures
 
 if TYPE_CHECKING:
-    from ...protocol.keys import FeatureKey
-    from ..tiers.tiered_store import TieredStore
+    from ....protocol.keys import FeatureKey
+    from ...tiers.tiered_store import TieredStore
 
 IMAGES_MAX = 256
 BYTES_MAX = 64 * 1024 * 1024

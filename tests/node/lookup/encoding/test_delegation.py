@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 from edgecache.common.stats import Stats
 from edgecache.common.transfer_progress import follow_progress
-from edgecache.node.lookup import delegation
-from edgecache.node.lookup.delegation import (
+from edgecache.node.lookup.encoding import delegation
+from edgecache.node.lookup.encoding.delegation import (
     ACCEPT_TIMEOUT_S,
     BUSY_PAUSE_S,
     FAILED_PAUSE_S,

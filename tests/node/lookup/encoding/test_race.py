@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 from edgecache.common.network.fetch_meter import Flow
-from edgecache.node.lookup import race as module
-from edgecache.node.lookup.race import BULK_ENCODE_S, CLAIMS_MAX, FIRST_ENCODE_S, EncodeRace, RaceState
+from edgecache.node.lookup.encoding import race as module
+from edgecache.node.lookup.encoding.race import BULK_ENCODE_S, CLAIMS_MAX, FIRST_ENCODE_S, EncodeRace, RaceState
 from edgecache.node.lookup.results import FoundFeatures, LookupOptions, LookupScope, Request
 from edgecache.node.lookup.tickets import Ticket
 from edgecache.node.peers.peers import LeaseBusy, LeaseGrant, Reply

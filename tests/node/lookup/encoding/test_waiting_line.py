@@ -4,9 +4,9 @@ import math
 from random import Random
 
 import pytest
-from edgecache.node.lookup import waiting_line
+from edgecache.node.lookup.encoding import waiting_line
+from edgecache.node.lookup.encoding.waiting_line import DEPARTURE_TTL_S, Place, WaitingLine
 from edgecache.node.lookup.tickets import Callers, Ticket
-from edgecache.node.lookup.waiting_line import DEPARTURE_TTL_S, Place, WaitingLine
 
 
 def create(arrived_at, *, needed_by=math.inf, nbytes=1, camera=0):

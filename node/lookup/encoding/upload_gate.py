@@ -13,24 +13,24 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...common.bounded_dict import BoundedDict
-from ...protocol import messages
-from ...protocol.errors import ClusterOverloaded, EncoderOverloaded
-from ..peers.peers import REQUEST_TIMEOUT_MIN_S, LeaseGrant
-from ..peers.work_sharing import worker_choice
-from ..peers.work_sharing.offer_table import Load
+from ....common.bounded_dict import BoundedDict
+from ....protocol import messages
+from ....protocol.errors import ClusterOverloaded, EncoderOverloaded
+from ...peers.peers import REQUEST_TIMEOUT_MIN_S, LeaseGrant
+from ...peers.work_sharing import worker_choice
+from ...peers.work_sharing.offer_table import Load
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from ...protocol.keys import FeatureKey
-    from ..discovery.node_id import NodeId
-    from ..peers.peer_selector import PeerSelector
-    from ..peers.work_sharing.lease_coordinator import LeaseCoordinator
-    from ..peers.work_sharing.offer_table import Estimate
+    from ....protocol.keys import FeatureKey
+    from ...discovery.node_id import NodeId
+    from ...peers.peer_selector import PeerSelector
+    from ...peers.work_sharing.lease_coordinator import LeaseCoordinator
+    from ...peers.work_sharing.offer_table import Estimate
+    from ..tickets import Ticket
     from .delegation import Delegator
     from .encoder_queue import EncoderQueue
-    from .tickets import Ticket
 
 # A worker that needs less than this share of the caller's patience gets the image without being asked.
 AMPLE_FRACTION = 0.5

@@ -19,15 +19,15 @@ from functools import partial
 from statistics import median_low
 from typing import TYPE_CHECKING, Protocol
 
-from ...common.lane_handover import hand_over_with
-from ...common.transfer_progress import TransferProgress, follow_progress
-from ...compat import aio
-from ...protocol.errors import EncoderBusy, EncoderOverloaded, ImageError
-from ...protocol.texts import is_text
-from ..peers.cost_model import SampleWindow
-from ..peers.peers import STALL_MIN_S, Offer, stall_limit_s
-from ..peers.work_sharing.offer_table import ROUND_DEFAULT_S
-from .tickets import Abandoned, Callers, ImageMemory, Ticket
+from ....common.lane_handover import hand_over_with
+from ....common.transfer_progress import TransferProgress, follow_progress
+from ....compat import aio
+from ....protocol.errors import EncoderBusy, EncoderOverloaded, ImageError
+from ....protocol.texts import is_text
+from ...peers.cost_model import SampleWindow
+from ...peers.peers import STALL_MIN_S, Offer, stall_limit_s
+from ...peers.work_sharing.offer_table import ROUND_DEFAULT_S
+from ..tickets import Abandoned, Callers, ImageMemory, Ticket
 from .waiting_line import Place, WaitingLine
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    from ..peers.cost_model import CostModel
+    from ...peers.cost_model import CostModel
 
 # These two limit the interactive and the abandoned images together.
 WAITING_IMAGES_MAX = 64

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from edgecache.common.lane_handover import get_handover
-from edgecache.node.lookup import encoder_queue
-from edgecache.node.lookup.encoder_queue import ROUND_SAMPLES_TTL_S, EncoderQueue
+from edgecache.node.lookup.encoding import encoder_queue
+from edgecache.node.lookup.encoding.encoder_queue import ROUND_SAMPLES_TTL_S, EncoderQueue
 from edgecache.node.lookup.tickets import INTERACTIVE, Abandoned, Callers, Ticket
 from edgecache.node.peers.cost_model import CostModel
 from edgecache.protocol.errors import EncoderBusy, EncoderOverloaded

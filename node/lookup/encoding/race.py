@@ -17,25 +17,25 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...common.tasks import TaskSet, start_call
-from ...common.transfer_progress import TransferProgress, report_progress
-from ...protocol.errors import DeadlyImage, EncoderUnavailable
-from ...protocol.features import Source
-from ...protocol.messages import LEASE_FACTOR
-from ..peers.open_fetches import OpenFetches
-from ..peers.peers import FETCH_TIMEOUT_S, REQUEST_TIMEOUT_MIN_S, LeaseBusy, LeaseGrant
-from ..peers.work_sharing.lease_wait import is_duplicate_faster
-from .results import FoundFeatures, LookupScope
+from ....common.tasks import TaskSet, start_call
+from ....common.transfer_progress import TransferProgress, report_progress
+from ....protocol.errors import DeadlyImage, EncoderUnavailable
+from ....protocol.features import Source
+from ....protocol.messages import LEASE_FACTOR
+from ...peers.open_fetches import OpenFetches
+from ...peers.peers import FETCH_TIMEOUT_S, REQUEST_TIMEOUT_MIN_S, LeaseBusy, LeaseGrant
+from ...peers.work_sharing.lease_wait import is_duplicate_faster
+from ..results import FoundFeatures, LookupScope
 
 if TYPE_CHECKING:
-    from ...protocol.payload import Payload
-    from ..discovery.node_id import NodeId
-    from ..peers.cost_model import CostModel
-    from ..peers.peer_selector import PeerSelector
-    from ..peers.work_sharing.lease_coordinator import LeaseCoordinator
-    from ..tiers.tiered_store import TieredStore
+    from ....protocol.payload import Payload
+    from ...discovery.node_id import NodeId
+    from ...peers.cost_model import CostModel
+    from ...peers.peer_selector import PeerSelector
+    from ...peers.work_sharing.lease_coordinator import LeaseCoordinator
+    from ...tiers.tiered_store import TieredStore
+    from ..results import Request
     from .encoder_queue import EncoderQueue
-    from .results import Request
 
 # The encode time to claim before one has been measured. An untimed node of 0.12.0 waits for up to 2 s.
 FIRST_ENCODE_S = 1.0

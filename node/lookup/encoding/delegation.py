@@ -19,11 +19,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from ...common.tasks import offload_if_large, start_call
-from ...common.transfer_progress import TransferProgress, follow_progress, limit_silence
-from ...compat import aio
-from ...protocol import messages
-from ...protocol.errors import (
+from ....common.tasks import offload_if_large, start_call
+from ....common.transfer_progress import TransferProgress, follow_progress, limit_silence
+from ....compat import aio
+from ....protocol import messages
+from ....protocol.errors import (
     ClusterOverloaded,
     EncoderBusy,
     EncoderOverloaded,
@@ -31,21 +31,21 @@ from ...protocol.errors import (
     ImageError,
     StaysHere,
 )
-from ...protocol.features import Source
-from ...protocol.keys import QueryKey, digest_of
-from ..peers.peers import NO_OFFER, DelegatedResult
-from ..peers.work_sharing import worker_choice
-from ..peers.work_sharing.offer_poller import OFFER_AGE_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S, OfferPoller
-from ..peers.work_sharing.offer_table import Assignment, DelegationPolicy, Estimate, Load, OfferTable
+from ....protocol.features import Source
+from ....protocol.keys import QueryKey, digest_of
+from ...peers.peers import NO_OFFER, DelegatedResult
+from ...peers.work_sharing import worker_choice
+from ...peers.work_sharing.offer_poller import OFFER_AGE_MAX_S, POLL_INTERVAL_S, SILENCE_MAX_S, OfferPoller
+from ...peers.work_sharing.offer_table import Assignment, DelegationPolicy, Estimate, Load, OfferTable
+from ..results import FoundFeatures, Request
+from ..tickets import Callers, Ticket
 from .encoder_queue import BULK_WAITING_MAX, EncoderQueue, build_late_error
-from .results import FoundFeatures, Request
-from .tickets import Callers, Ticket
 
 if TYPE_CHECKING:
-    from ...common.stats import Stats
-    from ...protocol.keys import FeatureKey
-    from ..discovery.node_id import NodeId
-    from ..peers.peer_selector import PeerSelector
+    from ....common.stats import Stats
+    from ....protocol.keys import FeatureKey
+    from ...discovery.node_id import NodeId
+    from ...peers.peer_selector import PeerSelector
     from .race import RaceState
 
 # How long to retry while no member accepts the image. The whole lookup stays below the client's 30 s timeout.

@@ -26,13 +26,13 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
-from ...common.bounded_dict import BoundedDict
+from ....common.bounded_dict import BoundedDict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
     from random import Random
 
-    from .tickets import Callers, Ticket
+    from ..tickets import Callers, Ticket
 
 SIZE_CLASSES_BYTES = 64 << 10, 512 << 10, 4 << 20  # Thumbnails, web images and photographs.
 DEPARTURES_MIN = 2  # A single caller that leaves was probably interrupted.

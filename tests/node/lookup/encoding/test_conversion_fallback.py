@@ -3,16 +3,15 @@
 import numpy as np
 import pytest
 from edgecache.node.eviction.lru import LRU
-from edgecache.node.lookup import conversion_fallback
-from edgecache.node.lookup.conversion_fallback import ConversionFallback, ReencodeQueue
+from edgecache.node.lookup.encoding import conversion_fallback
+from edgecache.node.lookup.encoding.conversion_fallback import ConversionFallback, ReencodeQueue
 from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.node.validity.conversions import ConversionTable
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 
 from tests.factories import new_store
+from tests.node.lookup.helpers import IMAGE, KEY, key_of
 from tests.node.validity.helpers import NEW, OLD, make_conversion, old_features
-
-from .helpers import IMAGE, KEY, key_of
 
 A, B, C, D, E, F = (
     FeatureKey(name * 32, EncoderIdentity.declared("mine", "2")) for name in (b"a", b"b", b"c", b"d", b"e", b"f")
