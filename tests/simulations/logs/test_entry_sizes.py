@@ -11,7 +11,7 @@ from edgecache.node.tiers.memory.memory_store import MemoryStore
 from edgecache.protocol import shared_memory
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
-from edgecache.simulations.entry_sizes import round_to_classes
+from edgecache.simulations.logs.entry_sizes import round_to_classes
 from edgecache.simulations.machines import models
 from edgecache.simulations.machines.modeled import BodyPool, CompactMemoryStore, SizedFeatureModel
 from edgecache.simulations.policies import traces

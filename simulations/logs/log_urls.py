@@ -6,9 +6,9 @@ import re
 import shlex
 from collections import Counter
 
-from ..client.images.files import has_image_extension
-from ..common.escaping import escape_controls
-from ..protocol.errors import InvalidValue
+from ...client.images.files import has_image_extension
+from ...common.escaping import escape_controls
+from ...protocol.errors import InvalidValue
 
 PREFIXES_MAX = 4096
 """A full table of skipped prefixes forgets its quieter half."""

@@ -11,8 +11,8 @@ from datetime import timezone
 import numpy as np
 from numpy.typing import NDArray
 
-from ..common.text_files import normalize_whitespace
-from ..compat import parse_datetime
+from ...common.text_files import normalize_whitespace
+from ...compat import parse_datetime
 
 # Seconds per unit, for headers such as `time_ms` or `Time (ms)`.
 UNITS = {

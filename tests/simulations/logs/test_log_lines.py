@@ -7,7 +7,7 @@ import time
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations import tables
+from edgecache.simulations.logs import tables
 from edgecache.simulations.workloads.log import read_log
 
 REQUEST = ' [18/Dec/2026:10:00:00 +0100] "GET /a.jpg HTTP/1.1" 200 512 "-" "a,time,ip,url,b"\n'

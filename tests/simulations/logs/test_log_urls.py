@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from edgecache.simulations import cli
-from edgecache.simulations.log_urls import PREFIXES_MAX, UrlFilter
+from edgecache.simulations.logs.log_urls import PREFIXES_MAX, UrlFilter
 
 COMMANDS = ["cluster --workload", "plan --p95-ms 900 --seeds 1 --workload", "sweep grid.toml --jobs 1 --workload"]
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from edgecache.simulations.cells import NumberParser, TimeParser
+from edgecache.simulations.logs.cells import NumberParser, TimeParser
 
 
 def parse(text):

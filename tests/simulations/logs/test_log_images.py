@@ -8,7 +8,8 @@ from hashlib import sha256
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations import cli, log_images
+from edgecache.simulations import cli
+from edgecache.simulations.logs import log_images
 from edgecache.simulations.replay import fit_to_log, load_requests
 from edgecache.simulations.scenario import load_scenario
 from edgecache.simulations.workloads.log import read_log

@@ -10,10 +10,10 @@ import tracemalloc
 import pytest
 from edgecache.protocol.errors import InvalidValue
 from edgecache.simulations import cli
-from edgecache.simulations.log_reader import LogReader
+from edgecache.simulations.logs.log_reader import LogReader
+from edgecache.simulations.logs.tables import TableReader
 from edgecache.simulations.replay import fit_to_log, load_requests
 from edgecache.simulations.scenario import load_scenario
-from edgecache.simulations.tables import TableReader
 from edgecache.simulations.workloads.log import read_log
 
 COMBINED = '{remote_addr} - - [{time_local}] "{request_method} {request_uri} HTTP/1.1" {status} {bytes_sent} "-" "-"\n'

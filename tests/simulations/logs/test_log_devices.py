@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations.log_devices import IDS_PER_NAME_MAX
+from edgecache.simulations.logs.log_devices import IDS_PER_NAME_MAX
 from edgecache.simulations.workloads.log import read_log
 
 HEADERS = {"new": "time,device,digest,encoder,entry_bytes,node_id", "old": "time,device,digest,encoder,entry_bytes"}

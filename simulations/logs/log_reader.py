@@ -8,7 +8,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator
 
-from ..protocol.errors import InvalidValue
+from ...protocol.errors import InvalidValue
 from .cells import has_regional_date
 from .log_images import LogImages, Response
 from .log_lines import find_client

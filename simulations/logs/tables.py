@@ -14,8 +14,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ..common.extras import install_command
-from ..protocol.errors import InvalidValue
+from ...common.extras import install_command
+from ...protocol.errors import InvalidValue
 from . import log_lines
 from .cells import UNITS, NumberParser, TimeParser, is_time
 from .log_text import LINE_LIMIT, LogText

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ..common.escaping import escape_controls
+from ...common.escaping import escape_controls
 
 ENCODER_COLUMNS = ("encoder", "version")
 LISTED_ENCODERS_MAX = 3

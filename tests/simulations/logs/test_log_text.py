@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 from edgecache.protocol.errors import InvalidValue
-from edgecache.simulations.log_text import LINE_BYTES_MAX, LogText
+from edgecache.simulations.logs.log_text import LINE_BYTES_MAX, LogText
 from edgecache.simulations.workloads.log import read_log
 
 WEB_LOGS = {

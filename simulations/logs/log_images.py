@@ -19,7 +19,7 @@ from zlib import crc32
 
 import numpy as np
 
-from ..common.columns import format_count
+from ...common.columns import format_count
 from .log_sizes import (
     CONTRAST,
     FEW_SIZES,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TextIO
 
-from ..protocol.errors import InvalidValue
+from ...protocol.errors import InvalidValue
 from .log_lines import JQ_HINT, is_json
 
 LINE_BYTES_MAX = 1 << 20
