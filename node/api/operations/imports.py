@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from ....protocol.payload import Payload
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
-    from ...listing.importer import Importer
     from ...validity.persistent_state import PersistentState
     from ...validity.versions.versions import Versions
+    from .importer import Importer
 
 
 class Imports:

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import msgspec
 import numpy as np
 import pytest
+from edgecache.node.api.operations.importer import UNSAVED
 from edgecache.node.api.operations.uploads import InvalidUpload
-from edgecache.node.listing.importer import UNSAVED
 from edgecache.node.lookup.results import LookupScope
 from edgecache.node.validity.versions.errors import StaleVersion
 from edgecache.node.writes.batches import PutResult

@@ -16,35 +16,35 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...protocol.fences import STAMPS_PER_S
-from ...protocol.keys import DIGEST_BYTES, format_digest
-from ...protocol.label_records import pack_pruned_record, pack_record, record_key, unpack_record
-from ...protocol.listing import ImportResult, is_put_lost
-from ...protocol.messages import UNSAVED
-from ...protocol.payload import ORDERED_STAMP_MIN
-from ..lookup.results import LookupScope
-from ..ordering.stamps import UNKNOWN_WRITER, StampVector
-from ..peers.inconclusive import InconclusiveMiss
-from ..search.label_store import ExportedLabels
-from ..writes.batches import PutEntry, PutResult
-from .cluster_lister import MEMBER_TIMEOUT_S
+from ....protocol.fences import STAMPS_PER_S
+from ....protocol.keys import DIGEST_BYTES, format_digest
+from ....protocol.label_records import pack_pruned_record, pack_record, record_key, unpack_record
+from ....protocol.listing import ImportResult, is_put_lost
+from ....protocol.messages import UNSAVED
+from ....protocol.payload import ORDERED_STAMP_MIN
+from ...listing.cluster_lister import MEMBER_TIMEOUT_S
+from ...lookup.results import LookupScope
+from ...ordering.stamps import UNKNOWN_WRITER, StampVector
+from ...peers.inconclusive import InconclusiveMiss
+from ...search.label_store import ExportedLabels
+from ...writes.batches import PutEntry, PutResult
 
 if TYPE_CHECKING:
-    from ...protocol.fences import Fence
-    from ...protocol.keys import FeatureKey
-    from ...protocol.payload import Payload
-    from ..discovery.node_id import NodeId
-    from ..indexed_files.protector import FileProtector
-    from ..lookup.lookup import Lookup
-    from ..lookup.presence import PresenceCheck
-    from ..peers.peer_client import PeerClient
-    from ..peers.peer_selector import PeerSelector
-    from ..search.label_store import LabelStore
-    from ..tiers.tiered_store import TieredStore
-    from ..validity.admission import ValidityChecker
-    from ..validity.persistent_state import PersistentState
-    from ..writes.coordinator import WriteCoordinator
-    from ..writes.local_writer import LocalWriter
+    from ....protocol.fences import Fence
+    from ....protocol.keys import FeatureKey
+    from ....protocol.payload import Payload
+    from ...discovery.node_id import NodeId
+    from ...indexed_files.protector import FileProtector
+    from ...lookup.lookup import Lookup
+    from ...lookup.presence import PresenceCheck
+    from ...peers.peer_client import PeerClient
+    from ...peers.peer_selector import PeerSelector
+    from ...search.label_store import LabelStore
+    from ...tiers.tiered_store import TieredStore
+    from ...validity.admission import ValidityChecker
+    from ...validity.persistent_state import PersistentState
+    from ...writes.coordinator import WriteCoordinator
+    from ...writes.local_writer import LocalWriter
 
 
 @dataclass(slots=True)
