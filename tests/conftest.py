@@ -49,6 +49,7 @@ settings.load_profile("quick")
 # Parallel workers take whole files in this order. Long files go first, so that all workers finish together.
 FIRST = (
     "simulations/checkers/consistency",
+    "simulations/consistency",
     "system/test_wheel.py",
     "system/test_extra_installs.py",
     "system",

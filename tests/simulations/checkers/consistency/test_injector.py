@@ -10,7 +10,7 @@ from edgecache.simulations.checkers.consistency.injector import FaultInjector, F
 from edgecache.simulations.cluster import ModeledEncoder
 from edgecache.simulations.machines.virtual_time import in_virtual_time
 
-from .helpers import put_everywhere
+from tests.simulations.consistency.helpers import put_everywhere
 
 
 def create_injector(**options):
