@@ -4,6 +4,9 @@
 #include "rows.h"
 
 #include "matmul.h"
+#if SWAPS_FULL_RANGE
+#include "swapped.h"
+#endif
 
 #include "attention.h"
 #include "linear.h"
