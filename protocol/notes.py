@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from .errors import CorruptPayload, InvalidValue
 from .input_tensor import from_bfloat16
+from .safetensors_header import METADATA_KEY
 
 NOTE_BYTES_MAX: Final = 1024 * 1024
 ENTRIES_MAX: Final = 64
@@ -34,7 +35,6 @@ TYPES: Final[Mapping[str, str]] = MappingProxyType(
         "U64": "<u8", "I64": "<i8", "F16": "<f2", "F32": "<f4", "F64": "<f8", "BF16": "<u2",
     }
 )  # fmt: skip
-_METADATA = "__metadata__"
 _NAMES = {np.dtype(numpy): name for name, numpy in TYPES.items() if name != "BF16"}
 
 
@@ -92,7 +92,7 @@ def pack_note(note: Note) -> bytes:
     if len(note) > ENTRIES_MAX:
         raise InvalidValue(f"a note of {len(note)} entries: at most {ENTRIES_MAX}")
     for name, value in note.items():
-        if name == _METADATA:
+        if name == METADATA_KEY:
             raise InvalidValue(f"note {name!a}: this name is reserved by safetensors; choose another")
         if isinstance(value, NoteArray) and len(value.shape) > AXES_MAX:
             raise InvalidValue(f"note {name[:80]!a}: an array of {len(value.shape)} axes, at most {AXES_MAX}")

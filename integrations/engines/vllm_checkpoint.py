@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
 from pathlib import Path
@@ -14,6 +13,7 @@ from transformers import PretrainedConfig
 
 from ...client.call_keys.hashing import Unhashable, hash_value, sort_keys
 from ...common.hub_snapshots import find_snapshot
+from ...protocol.safetensors_header import parse_header
 
 # The language model's layers do not affect image features. All other weights are hashed, including unfamiliar ones and
 # the token embeddings, in which some models look up image tokens.
@@ -55,12 +55,9 @@ def fingerprint_checkpoint(vllm_config: Any, release: str) -> str:
     hasher = hashlib.sha256(hash_value([release, _describe_settings(model, folders)], reduce=_describe_config))
     for file in files:
         data = np.memmap(file, np.uint8, "r")
-        data_start = 8 + int(data[:8].view("<u8")[0])
-        for name, entry in sorted(json.loads(bytes(data[8:data_start])).items()):
-            if name != "__metadata__" and (_VISION_WEIGHTS.search(name) or not _LANGUAGE_WEIGHTS.search(name)):
-                start, end = entry["data_offsets"]
-                weight = data[data_start + start : data_start + end]
-                hasher.update(hash_value([name, entry["dtype"], entry["shape"], weight]))
+        for name, tensor in sorted(parse_header(data.data).tensors.items()):
+            if _VISION_WEIGHTS.search(name) or not _LANGUAGE_WEIGHTS.search(name):
+                hasher.update(hash_value([name, tensor.dtype, list(tensor.shape), data[tensor.start : tensor.end]]))
     return hasher.hexdigest()
 
 
