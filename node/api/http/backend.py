@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from ....common.stats import RequestObserver
+    from ...encoders.edit_guard import EditGuard
     from ...encoders.invalidator import Invalidator
     from ...encoders.manager import EncoderManager
     from ...encoders.selector import EncoderSelector
@@ -62,6 +63,7 @@ class Backend(Protocol):
     versions: Versions
     encoders: EncoderManager
     encoder_selector: EncoderSelector
+    edit_guard: EditGuard
     invalidator: Invalidator
 
     # Status
