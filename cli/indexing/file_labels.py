@@ -104,8 +104,7 @@ class LabelBatcher:
         try:
             return await self._retry.run(partial(get_core(self._cache).send_labels, encoder, batch.labels))
         except Refused as refusal:
-            # A node of 0.12.0 lacks the route, and long paths may exceed the limit of a node or its proxy.
-            if refusal.code is not ProblemCode.UNKNOWN_PATH and refusal.status != 413:
+            if refusal.status != 413:  # Long paths may exceed the limit of a node or its proxy.
                 raise
             self._is_refused = True
             return [False] * len(batch.labels)

@@ -12,14 +12,9 @@ from ...client.models import FeatureLocation, RequestOptions
 from ...client.requests import responses
 from ...client.requests.requests import JSON_HEADERS
 from ...protocol.keys import parse_encoder
-from ...protocol.problems import ProblemCode
 
 if TYPE_CHECKING:
     from ...client.core.core import ClientCore
-
-# A node of 0.11.0 lacks these routes, and so takes a read-only client's POST for a write. A newer node refuses to
-# delete a batch beside such a member.
-NEEDS_SINGLE_REQUESTS = (ProblemCode.UNKNOWN_PATH, ProblemCode.INSUFFICIENT_SCOPE, ProblemCode.CONFLICT)
 
 
 async def locate_batch(

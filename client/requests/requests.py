@@ -39,7 +39,6 @@ from ...protocol.problems import ProblemCode
 from ..calls.arguments import Digest, DigestT, batches, digest_bytes, parse_digests
 from ..errors import NO_DETAILS, InconclusiveMiss, NoNodeAnswers, Overloaded, Refused
 from ..models import BatchResult, FeatureLocation, RequestOptions, to_timeout_ms
-from ..transports.http import QUICK_REQUESTS_MAX
 from ..transports.payload_decoder import SocketResponse
 from ..transports.socket import SocketTransport
 from ..transports.urls import is_own_url
@@ -418,10 +417,6 @@ class GetManyRequest(_Lookup[BatchResult[DigestT]]):
         except Refused as error:
             if error.status == 404:  # No node knows the encoder.
                 return
-            if error.code is ProblemCode.UNKNOWN_PARAMETER and error.parameter == "reuse":
-                for group in batches(batch, QUICK_REQUESTS_MAX):  # The batches of 0.11.0 do not follow links.
-                    await _gather(self._fetch_alone(http, digest) for digest in group)
-                return
             if error.status != 413 or len(batch) == 1:
                 raise
         else:
@@ -431,14 +426,6 @@ class GetManyRequest(_Lookup[BatchResult[DigestT]]):
         half = len(batch) // 2
         await self._fetch_batch(http, batch[:half])
         await self._fetch_batch(http, batch[half:])
-
-    async def _fetch_alone(self, http: HttpTransport, digest: bytes) -> None:
-        request = GetRequest(digest, self._options)
-        try:
-            await request.send_http(http)
-        except InconclusiveMiss as error:
-            self._record_unanswered([digest], error)
-        self.hits.update(request.hits)
 
     def _missing_digests(self) -> list[bytes]:
         """Return the distinct digests that are neither hits nor settled on the socket."""

@@ -197,10 +197,8 @@ class ClusterLister:
         digests, stop = select_matches(responses.values(), request.where, stop, PAGE_ENTRIES_MAX)
         if not digests:
             return responses, stop
-        # A member of 0.12.0 ignores the filter, and has already sent all of its features.
-        nodes = [node for node in self._list_nodes(page) if node not in responses or not responses[node].features]
         request = replace(request, stop=stop, where=None, digests=tuple(digests))
-        features, stop = await self._ask(nodes, request, added_since, page)
+        features, stop = await self._ask(self._list_nodes(page), request, added_since, page)
         for node, rows in features.items():
             responses[node] = replace(responses.get(node, rows), features=rows.features)
         return responses, stop

@@ -43,11 +43,6 @@ def test_other_old_paths_are_gone(module):
         import_module(f"edgecache.{module}")
 
 
-def test_launcher_of_0_12_0_gives_the_upgrade_step():
-    with pytest.raises(ModuleNotFoundError, match="pip install --editable"):
-        import_module("edgecache.client.cli.start")
-
-
 def test_fixed_module_has_only_the_names_in_pickles():
     assert not hasattr(import_module("edgecache.client.integrations.model_cache"), "ModelCache")
 

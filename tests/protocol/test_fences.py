@@ -14,7 +14,7 @@ NOW = 1_800_000_000 * STAMPS_PER_S
 
 def new_clock(reading=NOW):
     clock = WriteClock(random.Random(0))
-    clock.record_clock(reading, 100.0)
+    clock.record_clock(reading, 100.0, 0)
     return clock
 
 
@@ -30,26 +30,26 @@ def test_ceiling_follows_the_nodes_clock_and_the_elapsed_time():
 def test_later_writes_supersede_an_abandoned_one_even_on_a_node_whose_clock_is_behind():
     clock = new_clock()
     clock.abandon(abandoned := clock.fence(1, 100.0), 100.0)
-    clock.record_clock(NOW // 2, 101.0)
+    clock.record_clock(NOW // 2, 101.0, 0)
     later = clock.fence(2, 101.0)
     assert abandoned.ceiling == later.floor < later.ceiling
 
 
-def test_repeated_cancellations_do_not_gain_a_window_each_on_a_node_that_reports_no_lead():
+def test_repeated_cancellations_do_not_gain_a_window_each_beside_a_wrong_clock():
     clock = new_clock()
     for _ in range(40):
         clock.abandon(fence := clock.fence(1, 100.0), 100.0)
-        clock.record_clock(fence.ceiling + 1, 100.0)
+        clock.record_clock(fence.ceiling + 1, 100.0, LEAD_MAX + 1)
     assert fence.ceiling - NOW < 4 * WINDOW_S * STAMPS_PER_S
 
 
 @pytest.mark.parametrize("lead", range(STAMPS_PER_S // 16 - 40, STAMPS_PER_S // 16 + 40, 8))
 def test_second_attempt_succeeds_wherever_the_nodes_clock_is_above_the_floor(lead):
     client, node = WriteClock(random.Random(0)), StampClock(random.Random(0), lambda: 0.0)
-    client.record_clock(node.latest, 0.0)
+    client.record_clock(node.latest, 0.0, LEAD_MAX + 1)
     client.abandon(abandoned := client.fence(1, 0.0), 0.0)
     node.observe(abandoned.ceiling + lead)
-    client.record_clock(node.latest, 0.0)
+    client.record_clock(node.latest, 0.0, LEAD_MAX + 1)
     fence = client.fence(2, 0.0)
     assert fence.floor < node.issue(0, 0.0, fence) <= fence.ceiling
 

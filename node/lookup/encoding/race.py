@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ..results import Request
     from .encoder_queue import EncoderQueue
 
-# The encode time to claim before one has been measured. An untimed node of 0.12.0 waits for up to 2 s.
+# The encode time to claim before one has been measured.
 FIRST_ENCODE_S = 1.0
 # Leases assume that a bulk image takes at least this long. It waits for a worker first, and nobody waits for it alone.
 BULK_ENCODE_S = 5.0

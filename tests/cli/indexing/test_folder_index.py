@@ -16,7 +16,6 @@ from edgecache.cli.support import fit_check
 from edgecache.client.core.core import ClientCore
 from edgecache.client.listing import Listing
 from edgecache.protocol.keys import digest_of
-from edgecache.protocol.problems import ProblemCode
 
 FILES = ["photos/a.jpg", "photos/b.jpg", "photos/trip/c.jpg", "photos/trip/d 100%é.png"]
 
@@ -296,7 +295,7 @@ async def test_put_names_the_copy_that_it_could_not_label_and_succeeds(run, name
     assert f"{missing}: cached, but not labeled" in errors
 
 
-@pytest.mark.parametrize("refusal", [None, Refused(404, "", code=ProblemCode.UNKNOWN_PATH), Refused(413, "")])
+@pytest.mark.parametrize("refusal", [None, Refused(413, "")])
 async def test_folder_sends_its_labels_in_batches_unless_the_node_refuses_those(refusal, run, names, monkeypatch):
     added = [f"more/{number}.jpg" for number in range(20)]
     for path in added:

@@ -1,16 +1,12 @@
 """`rm`, `has` and `get` send lists as batches, and report each digest as a single request would."""
 
 import json
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from edgecache.cli.support import batch_requests
 from edgecache.client.client import get_core
-from edgecache.client.errors import Refused
 from edgecache.client.transports.http import HttpTransport
-from edgecache.protocol import messages
-from edgecache.protocol.problems import ProblemCode
 
 from tests.cluster import wait_until
 from tests.node.tiers.cloud.helpers import cloud, packed
@@ -50,17 +46,6 @@ async def test_rm_reports_each_digest_of_a_batch(run, cluster, node, connect, mo
     assert await select(run, "forgotten", "rm", *flags) == HELD
     assert paths_of(requests) == ["/v1/features:batchDelete"] * 2
     assert list(await cache.get_many([*DIGESTS, kept])) == [kept]
-
-
-async def test_rm_reports_what_only_a_member_of_0_11_holds(run, cluster, node, connect, monkeypatch):
-    old = await cluster.start("old", capabilities=messages.CAPABILITIES & ~messages.NAMES_DELETED)
-    cache = await store(connect, old)
-    await cluster.join(node, old)
-    monkeypatch.setattr(messages.Applied, "deleted", None)
-    # A member does not count the entries that a catch-up has deleted just before the request.
-    monkeypatch.setattr(old.roster.sync, "merge", Mock())
-    assert await select(run, "forgotten", "rm") == HELD
-    assert not await cache.get_many(DIGESTS)
 
 
 @pytest.mark.parametrize("flags", [(), FLAGS])
@@ -119,17 +104,3 @@ async def test_has_never_takes_silence_for_a_miss(cluster, node, connect):
     digests = list(map(bytes.fromhex, DIGESTS[:2]))
     with cluster.refusing_connections(await cluster.add_peer(node)):
         assert list(await batch_requests.locate_batch(get_core(cache), digests)) == digests[:1]
-
-
-async def test_node_without_the_batch_routes_gets_single_requests(run, node, connect, monkeypatch):
-    send = HttpTransport.request
-
-    async def request(self, method, path, *arguments, **options):
-        if path.endswith((":batchHead", ":batchDelete")):
-            raise Refused(404, "no such path", code=ProblemCode.UNKNOWN_PATH)
-        return await send(self, method, path, *arguments, **options)
-
-    await store(connect, node)
-    monkeypatch.setattr(HttpTransport, "request", request)
-    assert await select(run, "found", "has", *FLAGS) == HELD
-    assert await select(run, "forgotten", "rm") == HELD

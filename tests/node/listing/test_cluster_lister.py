@@ -18,7 +18,6 @@ from edgecache.protocol.listing import POSITION_END, Cursor, Rows, unpack_rows
 from edgecache.protocol.payload import EntryVersion
 from edgecache.simulations.checkers.consistency.numbered import numbered_key
 from edgecache.simulations.machines.virtual_time import in_virtual_time
-from msgspec.structs import replace
 
 from tests.cluster import LocalCluster
 from tests.fakes import FakeTier
@@ -458,13 +457,9 @@ async def test_more_overwrites_than_a_snapshot_holds_only_shorten_a_query(monkey
         assert (keys_of([page]), page.unanswered) == (sorted(entry.key.packed for entry in entries), {})
 
 
-@pytest.mark.parametrize("has_old_member", [False, True])
 @pytest.mark.parametrize("limit", [3, 1000])
 @in_virtual_time
-async def test_filter_reads_only_the_features_of_its_matches_wherever_they_are(has_old_member, limit, monkeypatch):
-    async def ignore_filter(asked):
-        return await list_rows(replace(asked, where=None, digests=()))
-
+async def test_filter_reads_only_the_features_of_its_matches_wherever_they_are(limit, monkeypatch):
     async with bare_cluster(3) as cluster:
         nodes, entries = cluster.nodes, [payload(number) for number in range(200)]
         for number, entry in enumerate(entries):
@@ -472,9 +467,6 @@ async def test_filter_reads_only_the_features_of_its_matches_wherever_they_are(h
             if number < 40:
                 label = ImageLabel(camera="door" if number < 20 else "yard", time=1.0)
                 nodes[number % 2].store.put(pack_record(entry, [label]))
-        if has_old_member:
-            list_rows = nodes[1].lister.local.list_rows
-            monkeypatch.setattr(nodes[1].lister.local, "list_rows", ignore_filter)
         reads = watch(monkeypatch, nodes[2].store, "read_many")
         pages = await list_pages(nodes, limit, LabelQuery("door"))
         assert keys_of(pages) == [entry.key.packed for entry in entries[:20]]

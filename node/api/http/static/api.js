@@ -62,7 +62,7 @@ async function requestFeatures(path, choice, options) {
   const header = name => response.headers.get(`EdgeCache-${name}`);
   const [, tokens, dim] = /'shape': \((\d+), ?(\d+)\)/.exec(await npy.slice(0, NPY_HEADER_BYTES).text()) ?? [];
   return {
-    npy: npy.size ? npy : null,  // The `edgecache browse` of 0.12.0 forwards only the headers of an upload's response.
+    npy,
     shape: tokens && `${tokens} × ${dim}`,
     digest: header("Digest"),
     encoder: header("Encoder"),
