@@ -18,11 +18,10 @@ from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
-from edgecache.node.daemon.real_machine import INDEX_SHARE
+from edgecache.common.disk_index import count_indexable_entries
 from edgecache.node.tiers.disk.disk_store import DiskStore
 from edgecache.node.tiers.disk.executors import InlineExecutor
 from edgecache.node.tiers.disk.files import RealDirectory
-from edgecache.node.tiers.disk.index import ENTRY_MEMORY_BYTES
 from edgecache.protocol import payload as payloads
 from edgecache.protocol.keys import EncoderIdentity, FeatureKey
 from edgecache.simulations.machines.virtual_time import run
@@ -69,7 +68,7 @@ class _Board:
             lambda: directory,
             self._disk_bytes,
             threads=InlineExecutor(),
-            entries_max=MEMORY_BYTES // INDEX_SHARE // ENTRY_MEMORY_BYTES,
+            entries_max=count_indexable_entries(MEMORY_BYTES),
             now=asyncio.get_running_loop().time,
         )
         store.start()

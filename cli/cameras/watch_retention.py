@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from ...common.disk_index import count_indexable_entries
 from ...common.tasks import spawn
 from ...protocol.errors import EdgeCacheError
 from ...protocol.labels import FILE_SHARE
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 # The payload header and the disk's record header. A label also has a note, with up to two float16 embeddings.
 _ENTRY_OVERHEAD_BYTES, _LABEL_OVERHEAD_BYTES = 288, 400
 _SLOT_PADDING = 1.02
-# The disk index may use half of a node's memory, at 97 bytes per entry.
-_MEMORY_BYTES_PER_DISK_ENTRY = 2 * 91
 _BYTES_PER_VALUE = {"int8": 1, "float32": 4}
 _UNITS = ("days", 86_400), ("hours", 3600), ("minutes", 60)
 
@@ -89,7 +88,7 @@ def count_frames(stats: Mapping[str, Any], frame_bytes: float, entries_per_frame
     disk_bytes: float = disk.get("capacity_bytes", 0)
     kept_bytes = disk.get("protected_bytes", 0) + stats.get("states", {}).get("used_bytes", 0)
     disk_bytes -= min(kept_bytes, FILE_SHARE * disk_bytes)  # Frames never displace those.
-    indexed = memory_bytes / _MEMORY_BYTES_PER_DISK_ENTRY / entries_per_frame
+    indexed = count_indexable_entries(memory_bytes) / entries_per_frame
     return max(memory_bytes / frame_bytes, min(disk_bytes / frame_bytes, indexed))
 
 

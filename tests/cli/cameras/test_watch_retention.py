@@ -6,10 +6,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from edgecache.cli.cameras import watch_retention
 from edgecache.cli.cameras.watch_retention import count_frames, describe_retention, estimate_frame_bytes
-from edgecache.node.daemon.real_machine import INDEX_SHARE
-from edgecache.node.tiers.disk.index import ENTRY_MEMORY_BYTES
 from edgecache.node.tiers.disk.records import HEADER_BYTES
 from edgecache.node.tiers.disk.slots import slot_bytes_for
 from edgecache.protocol import payload
@@ -35,7 +32,6 @@ def test_frame_size_matches_the_slots_on_disk(shape):
 
 
 def test_small_frames_are_limited_by_the_disk_index():
-    assert watch_retention._MEMORY_BYTES_PER_DISK_ENTRY == INDEX_SHARE * ENTRY_MEMORY_BYTES
     assert count_frames(node(GIB // 4, 4 * GIB), 1024, 2) == pytest.approx(737_000, rel=0.01)
     assert count_frames(node(GIB, 0), 1024, 2) == 1 << 20
 
