@@ -18,6 +18,7 @@ SIDE_FRACTIONS = (0.75, 0.5)
 HEAD_FRACTIONS = (2 / 3,)
 CHANNEL_FRACTIONS = (0.9, 0.75, 0.5)
 RANK_FRACTIONS = (0.75, 0.5)
+_RUINOUS_ATTENTION = ("linear", "performer", "linformer", "grouped")
 PRUNE_SCHEDULES = ((1.0, 0.9, 0.8, 0.7), (1.0, 0.75, 0.5, 0.25))
 
 
@@ -98,6 +99,15 @@ def list_shortcuts(shape: VitShape, redundant_blocks: Sequence[int]) -> list[Opt
     return sorted(everything, key=_rank)
 
 
+def ruins_model(options: Options) -> bool:
+    """Return whether `options` has a shortcut that only a model which was trained with it survives.
+
+    On dinov2-small, the pooled cosine was at most 0.21 with each of these (`benchmarks.encoders.techniques`).
+    """
+    attention = options.shortcuts.attention.partition(":")[0]
+    return attention in _RUINOUS_ATTENTION or options.slim.heads != 1 or options.slim.rank != 1
+
+
 def _rank(options: Options) -> int:
     """Return a sort key that is lowest for the shortcuts most likely to be both fast and accurate.
 
@@ -105,8 +115,7 @@ def _rank(options: Options) -> int:
     pruning and low-rank factors make the features unusable. A bridge costs almost nothing.
 
     On dinov2-small, the pooled cosine was 0.99 after merging 5 tokens per block, 0.97 at 168 of 224 pixels (1.7 times
-    as fast), 0.86 after pruning to 70% of the tokens, and at most 0.21 with linear or grouped-query attention, pruned
-    heads or low-rank factors (`benchmarks.encoders.techniques`).
+    as fast), and 0.86 after pruning to 70% of the tokens (`benchmarks.encoders.techniques`).
     """
     cuts, slim = options.shortcuts, options.slim
     if cuts.attention or slim.kernels or slim.rank != 1 or slim.heads != 1:

@@ -68,6 +68,7 @@ def tune(
         best = trials.find_fastest_runtime()
         log(f"fastest runtime: {best}; trying shortcuts on it, most promising first")
         shortcuts = candidates.list_shortcuts(workload.model.shape, workload.redundant_blocks)
+        shortcuts = [options for options in shortcuts if not candidates.ruins_model(options)]
         if best.runtime is Runtime.TORCH:  # A torch profile cannot store fitted weights.
             shortcuts = [options for options in shortcuts if not options.needs_fitting]
         trials.run(candidates.with_runtime(options, best.runtime, best.precision) for options in shortcuts)

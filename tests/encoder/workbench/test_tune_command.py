@@ -15,11 +15,11 @@ from edgecache.encoder.runtimes import Runtime
 from edgecache.encoder.shortcuts import profile
 from edgecache.encoder.shortcuts.build import BuildResult
 from edgecache.encoder.shortcuts.options import Options
-from edgecache.encoder.shortcuts.shortcuts import Shortcuts
+from edgecache.encoder.shortcuts.shortcuts import Shortcuts, SlimOptions
 from edgecache.encoder.workbench import candidates, cli, trials, workload
 from edgecache.encoder.worker.worker import EncoderWorker
 
-from tests.spies import isolate
+from tests.spies import isolate, watch
 
 from ... import forks
 from ..conftest import PHOTOS
@@ -139,6 +139,18 @@ def test_promising_shortcuts_come_first(monkeypatch: pytest.MonkeyPatch) -> None
             *candidates.list_combinations(VitShape()),
         ]
     )
+
+
+def test_tune_skips_the_shortcuts_that_ruin_a_model(
+    inputs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = "linear:elu", "performer:128", "linformer:4", "grouped:1", "int8"
+    offered = [Options(shortcuts=Shortcuts(attention=name)) for name in names]
+    offered += [Options(slim=SlimOptions(heads=0.5)), Options(slim=SlimOptions(rank=0.5))]
+    monkeypatch.setattr(candidates, "list_single_shortcuts", lambda _shape, _needed: offered)
+    tried = watch(monkeypatch, candidates, "with_runtime")
+    assert cli.main(["tune", *inputs, "--out", str(tmp_path / "fast.toml")]) == 0
+    assert [call.args[0] for call in tried.call_args_list] == [Options(shortcuts=Shortcuts(attention="int8"))]
 
 
 def test_the_bundled_model_has_candidates_of_every_kind(monkeypatch: pytest.MonkeyPatch) -> None:
