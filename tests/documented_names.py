@@ -4,22 +4,18 @@
 """
 
 import argparse
-import importlib
 import inspect
 import re
 from pathlib import Path
 
 import edgecache
+from edgecache.cli import parser as client_cli
 from edgecache.common.extras import REQUIREMENTS
 from edgecache.encoder.workbench import cli as encoder_cli
 from edgecache.node.api.http.openapi import document
 from edgecache.node.daemon.user_settings import config
 from edgecache.protocol.problems import ProblemCode
 from edgecache.simulations import cli as simulator_cli
-
-# Up to 0.12.0, the command was inside `client`.
-_COMMAND = "cli" if Path(edgecache.__file__).with_name("cli").is_dir() else "client.cli"
-client_cli = importlib.import_module(f"edgecache.{_COMMAND}.parser")
 
 
 def list_python_names():
