@@ -15,7 +15,7 @@ from edgecache.client.transports.http import HttpTransport
 from edgecache.common.discovery.interfaces import LocalAddresses
 from edgecache.common.network import names
 from edgecache.protocol.fences import Fence
-from edgecache.protocol.http import CLOCK_HEADER, FENCE_HEADER
+from edgecache.protocol.http import CLOCK_HEADER, FENCE_HEADER, LEAD_HEADER
 
 from tests.name_service import NameService
 from tests.system.nodes import until
@@ -47,7 +47,7 @@ class Server:
         await request.read()
         if request.path == "/work":
             await self.is_ready.wait()
-        return web.json_response({"status": "alive"}, headers={CLOCK_HEADER: "1000"})
+        return web.json_response({"status": "alive"}, headers={CLOCK_HEADER: "1000", LEAD_HEADER: "0"})
 
     def count(self, path):
         return Counter(request.path for request in self.requests)[path]
