@@ -52,8 +52,12 @@ class AgeLimit:
         """Entries created before this time have an unknown age."""
         self._started_s = uptime()
         self._offset_s = (max(wall_s, 1) if (wall_s := wall()) < PLAUSIBLE_UNTIL_S else 1) - self._started_s
-        self._own_offset_s = self._offset_s  # Without anything that this node has learned since startup.
-        self._saved: tuple[ClusterTime, float] | None = None  # The previous process's clocks, until they are credible.
+        # The offset that this node arrived at by itself. `_knows_downtime` uses it to tell a peer that knows the time
+        # from one that has only adopted this node's clock.
+        self._own_offset_s = self._offset_s
+        # The cluster time and wall time that the previous process saved. They are kept until the wall clock shows how
+        # long this node was off.
+        self._saved: tuple[ClusterTime, float] | None = None
         self._is_starting = False
         self._enabled_at_s: float | None = None  # Known only if an earlier process saved it with a clock that was set.
         self._enabled_uptime_s = self._started_s
@@ -100,7 +104,10 @@ class AgeLimit:
 
     @property
     def guaranteed_age_s(self) -> float | None:
-        """The true age that no entry on this node exceeds, or None while it may have undated entries of any age."""
+        """An upper bound on the true age of this node's entries, or None if there is none.
+
+        Undated entries can be of any age, so the age limit is such a bound only once they have expired.
+        """
         return self.max_age_s if self.is_expired(UNDATED) else None
 
     def is_expired(self, created_s: int) -> bool:
@@ -125,7 +132,10 @@ class AgeLimit:
 
     @property
     def is_clock_doubtful(self) -> bool:
-        """Whether stored entries that seem to be from the future are more credible than the clock."""
+        """Whether there is an age limit and the clock may be behind, because it is unset or the downtime is unknown.
+
+        An entry that seems to come from the future is then a sign of a wrong clock, and must not be deleted for it.
+        """
         return self.is_withholding or (self.max_age_s is not None and self.now() < PLAUSIBLE_FROM_S)
 
     def oldest_valid_s(self) -> float:
@@ -170,7 +180,9 @@ class AgeLimit:
     def _resume(self, saved: ClusterTime, saved_wall_s: float, wall_s: float) -> ClusterTime | None:
         """Return the present cluster time, or None if `wall_s` does not show the downtime.
 
-        A wall clock counts only if it puts this process's start after the save, which ticking alone cannot achieve.
+        The wall clock is believed only if it says that this process started after the previous one saved its state. The
+        test uses the start time rather than the present, because a clock that is behind would eventually tick past the
+        saved time and seem correct.
         """
         started_wall_s = wall_s - (self._uptime() - self._started_s)
         if not PLAUSIBLE_FROM_S <= started_wall_s < PLAUSIBLE_UNTIL_S:
@@ -202,7 +214,11 @@ class AgeLimit:
             self.withhold_until(peer.valid_from_s - 1)
 
     def _knows_downtime(self, peer: ClusterTime) -> bool:
-        """Return whether a peer withholds nothing and knows more than this node, whose clock it may have adopted."""
+        """Return whether a peer's clock shows how long this node was off.
+
+        The peer must withhold nothing itself. Its clock must also be ahead of this node's own by more than drift can
+        explain, because it may otherwise just have adopted this node's clock.
+        """
         assert self.max_age_s is not None
         uptime_s = self._uptime()
         is_ahead = peer.now_s - uptime_s - self._own_offset_s > JUMP_S + DRIFT * (uptime_s - self._started_s)

@@ -43,7 +43,10 @@ class ClearIndex:
         return [encoder for encoder, cleared in self.names.items() if cleared == name]
 
     def is_part_of_clear(self, name: bytes, stamp: int) -> bool:
-        """Return whether a clear of all versions does the work of the `EVERY_IMAGE` tombstone (`name`, `stamp`)."""
+        """Return whether the clear of one version, (`name`, `stamp`), is covered by a clear of all its versions.
+
+        Callers then skip it, so that the same entries are not swept or purged twice.
+        """
         cleared = self.names.get(name[DIGEST_BYTES:])
         return cleared is not None and self._tombstones.get(cleared) >= stamp
 

@@ -30,7 +30,10 @@ class Worker(Protocol):
 
 
 class ThreadWorker:
-    """A thread that starts on demand. Every put waits for it, so it avoids an executor's futures and locks."""
+    """Runs calls on one thread, which starts with the first call.
+
+    Every put waits for an append, so this class avoids the overhead of an executor's futures and locks.
+    """
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[tuple[Callback, Callback] | None] = SimpleQueue()
@@ -76,7 +79,10 @@ class InlineWorker:
 
 
 class LogAppender:
-    """Writes frames in order, combining those that queue up. The free space of their files bounds the queue."""
+    """Writes frames in order, and combines those that queue up into one write for each file.
+
+    The queue needs no limit of its own, because each frame reserves its space in a file of fixed size.
+    """
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -125,7 +131,8 @@ class LogAppender:
             file, frame = self._queue.popleft()
             by_file.setdefault(file, []).append(frame)
         for file, frames in by_file.items():
-            with suppress(OSError):  # The file remembers it.
+            # The file keeps the exception in its `error` attribute, which `WriteLog` checks.
+            with suppress(OSError):
                 file.write(frames)
         self._finished += count
 

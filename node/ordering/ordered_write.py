@@ -11,7 +11,11 @@ from ...protocol.payload import STAMP_MAX
 from .stamps import UNKNOWN_WRITER, make_dot
 
 UNCHAINED = STAMP_MAX
-"""The `previous` of a write that must not count as the successor of any other."""
+"""The `previous` of a write that must not advance its receiver's `applied` vector.
+
+A part of a write, a repeat of one and a backdated put use it. None of them proves that the receiver has all of a
+writer's tombstones up to that stamp, and a node does not ask its peers for writes that it counts as applied.
+"""
 
 Link = tuple[int, int, int]
 """A write's place in its writer's sequence: the previous stamp, its own stamp and the writer ID."""

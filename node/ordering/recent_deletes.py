@@ -1,4 +1,4 @@
-"""Remembers the unstamped deletes that a cloud node receives. This module does no I/O."""
+"""Remembers unstamped deletes, so that a transfer or encode in flight cannot undo them. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ class RecentDeletes:
     """Names that were recently deleted without a stamp, so that copies in flight cannot bring them back.
 
     A cloud node receives its deletes without stamps, because the stamps of the sites that share it are not comparable.
+    `LocalWriter.drop_fills` also removes entries without a stamp, on any node. Neither leaves a tombstone:
 
     1. A node starts to send a payload.
     2. A delete of its key overtakes it.

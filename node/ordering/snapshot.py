@@ -1,12 +1,14 @@
-"""Lets a query judge copies by the writes that were known when it began. This module does no I/O.
+"""Keeps a listing from omitting a key that is overwritten while the listing runs. This module does no I/O.
 
 1. A replica responds to a listing with the current value of a key.
 2. The key is overwritten, and the tombstone arrives here before the last member has responded.
 3. The only copy in the responses is now superseded, although the key has had a value throughout.
 
-See `test_entry_that_is_overwritten_after_its_holder_responded_is_listed`. A snapshot disregards only the puts that
-arrive from their coordinators while it is open. Deletes apply at once. So do the tombstones of a catch-up, whose writes
-may have been acknowledged long ago, until the key is frozen.
+See `test_entry_that_is_overwritten_after_its_holder_responded_is_listed`.
+
+A listing therefore compares copies with a `Snapshot`, which disregards the puts that arrive from their coordinators
+while it is open. Deletes apply at once. A put that arrives through a sync also applies at once, because it may have
+been acknowledged long before the listing began. `Snapshot.freeze` makes an exception to that last rule.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ if TYPE_CHECKING:
     from .stamp_table import Tombstone
     from .write_order import WriteOrder
 
-# At about 300 bytes each. This exceeds the features and labels of a page, so only a range of positions can reach it.
+# How many written keys a snapshot tracks, at about 300 bytes each. A page of a listing has fewer features and labels
+# than this, so only a snapshot that watches a whole range of listing positions can reach the limit.
 KEYS_MAX = 4096
 
 
@@ -40,9 +43,9 @@ class Snapshot:
 
     def __init__(self, order: WriteOrder, is_wanted: Callable[[bytes], bool]) -> None:
         self.written: set[bytes] = set()
-        """The keys that have been put meanwhile, including those of a catch-up."""
+        """The wanted keys that have been put while the snapshot was open, including puts learned through a sync."""
         self.stop = POSITION_END
-        """The listing position from which keys are forgotten, because there were more than `KEYS_MAX`."""
+        """The listing position from which puts are not tracked. It moves down when `written` exceeds `KEYS_MAX`."""
         self._order = order
         self._is_wanted = is_wanted
         self._overwrites: dict[bytes, _Overwrite] = {}
@@ -58,7 +61,11 @@ class Snapshot:
         self._order.record_listeners.remove(self._on_recorded)
 
     def freeze(self, keys: Iterable[bytes]) -> None:
-        """Disregard all later puts to the packed `keys`, as a query that ended now would."""
+        """Disregard all later puts to the packed `keys`, even those that arrive through a sync.
+
+        A listing calls this before it repeats a query. A long sync could otherwise supersede another of its rows during
+        each repetition.
+        """
         self._frozen = {key: self.stamp_of_packed(key) for key in keys}
 
     def stamp_of(self, key: FeatureKey) -> int:
@@ -71,6 +78,7 @@ class Snapshot:
         return self._rewind(key, stamp) if self._overwrites or self._frozen else stamp
 
     def _rewind(self, key: bytes, stamp: int) -> int:
+        """Return the stamp that `key` would have without the disregarded puts. `stamp` is its actual one."""
         if key in self._frozen and self._order.is_overwritten(key, self._frozen[key]):
             return self._frozen[key]
         overwrite = self._overwrites.get(key)

@@ -8,13 +8,15 @@ from collections.abc import Callable
 from ...protocol.fences import STAMP_MARGIN, STAMPS_PER_S, Fence, FenceExpired
 from ...protocol.payload import ORDERED_STAMP_MIN, STAMP_MAX
 
-# The wall clock only decides between writes that cannot see each other. Capping it leaves half of the range of stamps,
-# however wrong a clock is. The lowest stamp that a client demands may use a sixteenth of the rest.
+# The wall clock matters only for ordering writes whose nodes have not heard of each other's stamps. Stamps never go
+# back, so one absurd clock or fence could use up their range for the whole cluster. The cap on the wall clock leaves
+# half of the range free, and the floor of a client's fence may take only a sixteenth of that half.
 WALL_S_MAX = 2**32
 FLOOR_MAX = WALL_S_MAX * STAMPS_PER_S + STAMP_MAX // 32
-# Two nodes must rarely give a key the same stamp. A stamp therefore ends in the low bits of its writer ID, which still
-# allows 65,000 writes a second, and includes a random step. That step averages half of the time since the last write,
-# so any lead on the wall clock shrinks. When there is no lead, it is at most 4 ms.
+# If two nodes give a key the same stamp, both values are lost (`WriteOrder._is_tie`). Two measures make that rare. A
+# stamp ends in the low bits of its writer ID, which still allows 65,000 writes a second. Each stamp also skips ahead by
+# a random step. On average, that step is at most half of the time since this clock last advanced, so stamps that are
+# ahead of the wall clock fall back toward it. If they are not ahead, the step is at most 4 ms.
 RESIDUES = 16
 STEP_MAX = STAMP_MARGIN - 2 * RESIDUES
 STEP_MAX_ON_TIME = STAMPS_PER_S // 256
@@ -40,7 +42,7 @@ class StampClock:
         return max(self.latest, int(min(wall_s, WALL_S_MAX) * STAMPS_PER_S))
 
     def read_lead(self, wall_s: float) -> int:
-        """Return by how many stamps `read` is ahead of the Unix time `wall_s`."""
+        """Return how far the result of `read` is ahead of the Unix time `wall_s`, in units of stamps."""
         return self.read(wall_s) - int(min(max(wall_s, 0), WALL_S_MAX) * STAMPS_PER_S)
 
     def check(self, fence: Fence | None, wall_s: float, margin: int = 0) -> int:
