@@ -20,7 +20,12 @@ ATTEMPTS = 2
 class WriteAttempts:
     """Yields the writes to deliver for one request. Pass the responses to each of them to `observe`.
 
-    The keys of a put win or lose one by one, whereas a delete is repeated as a whole.
+    A write has *lost* if a member responds with a higher stamp for one of its names. That stamp may belong to an
+    earlier write that this node has missed, so the write is tried once more with a higher stamp. A put is tried again
+    only for the keys that lost, whereas a delete is repeated as a whole.
+
+    If the client repeats a request that has already taken effect, the write keeps its original stamp. With a new stamp,
+    it would undo the writes that other clients have made in between.
     """
 
     def __init__(
@@ -35,7 +40,11 @@ class WriteAttempts:
         is_conditional: bool = False,
         stamp: int | None = None,
     ) -> None:
-        """A write that `is_conditional` is not repeated once it has lost, and neither is one with a given `stamp`."""
+        """Prepare a put, or a delete if `deleted_by` is set.
+
+        A write that `is_conditional` gets no second try after it has lost. Neither does one that is backdated to a
+        given `stamp`.
+        """
         self._stamp = stamp
         self._attempts_max = 1 if is_conditional else ATTEMPTS
         self._order = order
@@ -47,9 +56,10 @@ class WriteAttempts:
         self._lost: Sequence[bytes] = ()
 
     def __iter__(self) -> Iterator[OrderedWrite]:
-        """Raises `FenceExpired` if the client may have abandoned the write."""
+        """Yield each try. Raises `FenceExpired` if the client may have abandoned the write."""
         order, names, fence, by = self._order, self._names, self._fence, self._deleted_by
-        if self._stamp is not None:  # A writer's stamps must ascend, so this one belongs to none.
+        # A writer's stamps must ascend, so a backdated write cannot use this process's writer ID.
+        if self._stamp is not None:
             order.stamps.check(fence, self._wall())
             yield OrderedWrite(names, self._stamp, UNCHAINED, by, UNKNOWN_WRITER)
             return
@@ -70,14 +80,16 @@ class WriteAttempts:
                 write = order.issue(names, self._wall(), by, fence)
             except FenceExpired:
                 if write is not None:
-                    self._requests.discard(write.request, names)  # Its stamp was too low.
+                    # That try has lost, so the client's repeat must not reuse its stamp.
+                    self._requests.discard(write.request, names)
                     if attempts:
                         self._requests.record_interruption(write.request, names)
                 raise
             yield write
             if not (names := self._lost):
                 return
-            # Two writes with the same stamp cancel each other, so neither has won.
+            # If another writer has used the same stamp, both values are superseded and the key has none. Such a tie
+            # does not count as a try. After the last try of a put, only the tied keys are written again.
             tied = [name for name in names if order.tombstones.get(name) == write.stamp + 1]
             attempts += not tied
             if tied and by is None and attempts == self._attempts_max - 1:

@@ -81,7 +81,8 @@ class CloudExpiry:
         now_s, last = self._age_limit.now(), self._last_sweep()
         jobs = [self._warn_of_library] if now_s >= self._check_library_at_s else []
         is_due = last is None or now_s - last.started_s >= self._every_s
-        if not self._is_designated():  # A refused sweep is now another member's job.
+        # Another member sweeps now, so `status` must stop showing the error of this node's last sweep.
+        if not self._is_designated():
             self._cloud.record_sweep(_SWEEP_NAME, None)
         elif is_due and now_s >= self._retry_at_s:
             jobs.append(self._sweep)

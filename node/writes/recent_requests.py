@@ -1,4 +1,11 @@
-"""Remembers which client requests have reached this node, so that a repeated one takes effect only once."""
+"""Remembers which client requests have reached this node, so that a repeated one takes effect only once.
+
+1. A client's put takes effect, but the response is lost.
+2. Another client overwrites the key.
+3. The first client repeats its request. With a new stamp, its value would replace the later one.
+
+`WriteAttempts` therefore looks up the request here, and delivers a repeat with the dot of the original.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +15,8 @@ from collections.abc import Sequence
 
 from ...protocol.fences import Fence
 
-# A client repeats a write after 3 s. If the original is forgotten, it gets a new stamp.
+# A client repeats a write after 3 s without a response. If the original has been forgotten by then, the repeat gets a
+# new stamp, and so takes effect a second time.
 REQUESTS_MAX = 16_384
 BATCHED_NAMES_MAX = 262_144  # These take 2 MB, and last for over ten seconds of a bulk load.
 INTERRUPTED_MAX = 1024  # A request that is forgotten starts again with its first try.
@@ -19,14 +27,23 @@ class RecentRequests:
     """Maps a request ID and a name to the dot of its write, for at least the last `REQUESTS_MAX / 2` single ones."""
 
     def __init__(self) -> None:
-        self._newer: dict[int, int] = {}  # A negative dot is a first try that lost.
+        # Dots by the hash of a request ID and a name. When `_newer` is full, it replaces `_older`. A dot is stored
+        # negated if the write was its coordinator's first try and another write may have superseded it. `find` ignores
+        # such a dot, because a repeat with that stamp would be acknowledged without ever taking effect.
+        self._newer: dict[int, int] = {}
         self._older: dict[int, int] = {}
-        self._batches: OrderedDict[int, list[tuple[int, array[int]]]] = OrderedDict()  # Dots and hashed names.
+        # By request ID, the dot of each batch with the hashes of its names.
+        self._batches: OrderedDict[int, list[tuple[int, array[int]]]] = OrderedDict()
         self._batched_names = 0
         self._interrupted: deque[int] = deque(maxlen=INTERRUPTED_MAX)
 
     def add(self, request: int, name: bytes, dot: int, *, has_won: bool = True) -> None:
-        """Record a write. One that has not won counts only if it is its coordinator's second try, which is final."""
+        """Record that `request` has written `name` with `dot`.
+
+        `has_won` is false if this node knows of a write that may supersede this one. The coordinator then tries once
+        more with a higher stamp, so a repeat of the request must not reuse the first try's dot. If a lower dot is
+        already on record, this write is that second try. Its outcome is final, so its dot is reused even if it lost.
+        """
         key = hash((request, name))
         if not has_won and not 0 < abs(known := self._newer.get(key) or self._older.get(key, 0)) < dot:
             dot = known or -dot
@@ -35,7 +52,10 @@ class RecentRequests:
         self._newer[key] = dot
 
     def add_batch(self, request: int, names: Sequence[bytes], dot: int) -> None:
-        """Record a write that has won `names`. This is compact, so that a bulk load displaces no other request."""
+        """Record that `request` has written `names` with `dot`, and that no known write supersedes it for them.
+
+        Batches have a compact table of their own, so that a bulk load does not evict the records of single writes.
+        """
         parts = self._batches.setdefault(request, [])
         added = set(map(hash, names))
         for earlier_dot, hashes in parts:  # An overwrite reaches a replica in two messages that overlap.
@@ -49,7 +69,8 @@ class RecentRequests:
 
     def find(self, fence: Fence | None, names: Sequence[bytes]) -> dict[bytes, int]:
         """Return the dot of each of `names` that an earlier attempt at the request of `fence` has written."""
-        # Without a floor, the client has abandoned no attempt. It may still repeat a batch that was stored in part.
+        # A fence has a floor only once its client has given up on some attempt. Without one, no attempt can have taken
+        # effect unknown to the client. It may still repeat a batch that was stored only in part.
         if fence is None or not (fence.floor or fence.request in self._batches):
             return {}
         batches = [(dot, set(hashes)) for dot, hashes in self._batches.get(fence.request, ())]
@@ -61,7 +82,10 @@ class RecentRequests:
         return found
 
     def record_interruption(self, request: int, names: Sequence[bytes]) -> None:
-        """Record that this node has the responses to a first try at `names`, but the fence allowed no second one."""
+        """Record that the first try at `names` has lost, and that the fence expired before the second try.
+
+        When the client repeats the request, `WriteAttempts` continues with the second try.
+        """
         self._interrupted.append(hash((request, *names)))
 
     def was_interrupted(self, request: int, names: Sequence[bytes]) -> bool:

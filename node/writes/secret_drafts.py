@@ -1,7 +1,8 @@
 """Keeps the new secret of a cached function from replacing one that exists.
 
-Other fills of a key are interchangeable, but a secret is random, and every sealed result of its image depends on it
-(`integrations/plain_functions/sealing.py`).
+A cached function encrypts its results for an image with a random *secret* (`integrations/plain_functions/sealing.py`),
+which is stored as a fill. Other fills of a key are interchangeable, but replacing a secret makes those results
+unreadable:
 
 1. A client looks up a secret, but a peer or the cloud is slower than its function.
 2. The client gives up and draws a new secret.
@@ -34,7 +35,8 @@ if TYPE_CHECKING:
     from .fill_writer import FillWriter
 
 DRAFTS_MAX = 8192  # Further secrets are dropped, so their results miss.
-SECRET_BYTES_MAX = 4096  # A larger entry is no secret.
+# Secrets are small, so larger entries need not be inspected.
+SECRET_BYTES_MAX = 4096
 # Within this time, a silent member is declared dead and a silent cloud is declared down.
 SEARCH_TIMEOUT_S = 30.0
 DRAIN_TIMEOUT_S = 1.0
@@ -140,6 +142,7 @@ class SecretDrafts:
                 keys = error.inconclusive
 
     def _may_store(self, draft: _Draft) -> bool:
+        """Return whether a draft is still valid after the search, and no other secret is known to exist for its key."""
         key = draft.entry.key.packed
         if not self._fill_writer.admits(draft.entry, draft.since):
             return False
