@@ -1,12 +1,15 @@
 """Remembers the cached functions that were edited without a new version. This module does no I/O.
 
-`get` and `similar` find only the results of a version's first origin. A program that has another one would take them
-for its own, so its node refuses those reads. Other nodes are not told, so a trial on a laptop stops no service.
+A function's *origin* is its code together with the values that the code reads. `get` and `similar` find only the
+results of the first origin that stored any under a version. After an edit, a program would mistake those results for
+its own, so its node refuses these reads. Other nodes are not told, so that trying an edit on a laptop does not stop a
+service elsewhere.
 
-A program tells its node whether it is first at its first call with one image, and every 5 s while such calls go on. A
-client with a read-only token cannot. The node saves the others in `edited.json`, and refuses their version's `get` and
-`similar`, in every namespace, until a first origin reports or the version is cleared. It never refuses `cached`, which
-names the encoder `VERSION+image`.
+A program tells its node whether it has the first origin when it first calls the function with a single image, and every
+5 s while such calls go on. A client with a read-only token cannot report this. The node saves the edited functions in
+`edited.json`. It refuses `get` and `similar` for their versions, in every namespace, until a program with the first
+origin reports or the version is cleared. It never refuses the lookups of `cached` itself, which it recognizes because
+they request the version `VERSION+image`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,10 @@ EDITS_MAX: Final = IDENTITIES_MAX  # A node knows no more encoders, so the oldes
 
 
 class EditedFunctions:
-    """The encoders of one-image results whose function last ran on this node with a later origin."""
+    """The cached functions whose last run on this node was by a program with another origin than the first.
+
+    Each is identified by the encoder that holds its results for single images.
+    """
 
     def __init__(self, revision: Revision) -> None:
         self._revision = revision
@@ -41,14 +47,18 @@ class EditedFunctions:
     def add(self, encoder: EncoderIdentity, last_clear: int) -> None:
         if self._edits.get(encoder.digest) != last_clear:
             self._edits.renew(encoder.digest, last_clear)
-            self._revision.record_shared_change()  # Only such a change is saved.
+            # Edits are not gossiped, but only a shared change makes `VersionStore` save its files.
+            self._revision.record_shared_change()
 
     def discard(self, encoder: EncoderIdentity) -> None:
         if self._edits.pop(encoder.digest, None) is not None:
             self._revision.record_shared_change()
 
     def may_refuse(self, encoder: EncoderIdentity, version: str | None) -> bool:
-        """Return whether a read needs `find_refusal`. `cached` requests the encoder's own `version`, and never does."""
+        """Return whether a read may concern an edited function, so that the caller must call `find_refusal`.
+
+        This is false for the lookups of `cached`, whose `version` is exactly that of `encoder`.
+        """
         return encoder.digest in self._edits and version != encoder.version and holds_image_results(encoder)
 
     def find_refusal(self, encoder: EncoderIdentity, last_clear: int) -> StaleVersion | None:

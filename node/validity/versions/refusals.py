@@ -14,7 +14,7 @@ FILE_NAME_RULE = "Unrelated models need different file names or '?name=NAME'"
 
 
 def spell(identity: EncoderIdentity) -> str:
-    """Return the VERSION~FINGERPRINT that selects `identity`."""
+    """Return the version text that selects `identity`: `VERSION~` followed by the start of its fingerprint."""
     return identity.version_with(FINGERPRINT_DIGITS_MIN)
 
 

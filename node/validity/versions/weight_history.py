@@ -1,7 +1,11 @@
 """Remembers which weights this device has loaded, and which replaced which. This module does no I/O.
 
-Retrained weights and an unrelated model with the same file name both appear as another fingerprint of one version. Only
-a device that ran one and then the other is evidence of an upgrade, which an invalidation may complete on other devices.
+An invalidation by fingerprint makes the members with other weights send their images to one that runs the selected
+weights. That is right after a retraining, but returns wrong features if the two are unrelated models with the same file
+name. Both cases look like two fingerprints of one version. The only evidence of a retraining is a device that ran one
+and then the other, which is what this history records for `node/encoders/model_switch.py`.
+
+The history also has the last identity of each spec, so that a node can resolve requests while its encoders load.
 """
 
 from __future__ import annotations
@@ -31,7 +35,10 @@ class LastLoad(msgspec.Struct, frozen=True):
     snapshot: str
     has_named_itself: bool
     follows_full_start: bool = False
-    """Whether all encoders of one start have loaded since 0.9.0 last wrote the history."""
+    """Whether some start of the node has loaded all of its encoders since 0.9.0 last wrote the history.
+
+    From then on, `list_names_without_specs` no longer guesses from the names that 0.9.0 recorded.
+    """
 
     def __post_init__(self) -> None:
         self.to_identity()  # A damaged file must fail when it is read.
@@ -97,7 +104,11 @@ class WeightHistory:
         return any(load.follows_full_start for load in self._last_loads.values())
 
     def record_load(self, load: LastLoad, configured: Collection[str]) -> bool:
-        """Remember `load` and return whether that is news. Once nothing is loading, only `configured` specs remain."""
+        """Remember `load`, and return whether the history has changed.
+
+        Once no encoder is loading, the loads of specs that are no longer `configured` are forgotten. Until then, they
+        supply the names that a new spec may have (`recall_names`).
+        """
         before = dict(self._last_loads)
         load = msgspec.structs.replace(load, follows_full_start=not self.is_loading or self._has_had_full_start())
         self._last_loads.pop(load.spec, None)
@@ -111,7 +122,7 @@ class WeightHistory:
         return dict(self._last_loads) != before
 
     def record(self, local: Sequence[EncoderIdentity]) -> bool:
-        """Record all encoders that have loaded since the start, even refused ones, and return whether that is news."""
+        """Record the encoders that have loaded since startup, even refused ones. Return whether the history changed."""
         before = self.records()
         for name in dict.fromkeys(each.name for each in local if not each.is_declared):
             loaded = tuple(each.digest for each in local if each.name == name)
@@ -129,7 +140,11 @@ class WeightHistory:
         return dict(records)
 
     def survey_flags(self, encoder: bytes) -> int:
-        """Return the `HasResult` flag for weights that were replaced, replaced others, or may be loading again."""
+        """Return the `HasResult` flag that says what this device knows about the weights with this digest, or 0.
+
+        `PREDECESSOR` means that other weights have replaced them here, and `SUCCESSOR` that they are the replacement.
+        `MAY_RUN` means that they ran before the restart, and may be among the encoders that are still loading.
+        """
         for record in self._since_start.values():
             if encoder == record.predecessor:
                 return PREDECESSOR
