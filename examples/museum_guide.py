@@ -3,7 +3,7 @@
     python examples/museum_guide.py DIGEST-OR-FILE "What is this?"
 
 It needs the `hf` extra, and uses the node at EDGECACHE_URL or else the one on this device. A digest must be in the
-cache. For a file, some member must run `--encoder int8:MODEL`. See docs/vlm.md.
+cache. For a file, some member must run `--encoder int8:MODEL`. See docs/kiosk.md.
 """
 
 import argparse

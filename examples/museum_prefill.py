@@ -4,7 +4,7 @@
 
 It needs the `llama` extra. ENCODER is a name that `edgecache status` shows, and digests.txt is what `edgecache put`
 printed. A kiosk uses these states only if it has the same MODEL.gguf, system prompt, namespace and `flash_attn`. Run
-this again to resume, or after adding photographs. See docs/vlm.md.
+this again to resume, or after adding photographs. See docs/kiosk.md.
 """
 
 import argparse
