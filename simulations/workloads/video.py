@@ -12,7 +12,7 @@ from ...client.video.frame_reuse.policy import PROMISE, AdaptiveThreshold
 from .requests import HOUR_S, Requests, check_request_count, pack_ids, sample_zipf, sort_requests
 from .video_trace import VideoTrace, read
 
-# Traces from `edgecache-sim record`. Their sources are listed in contributing/simulator.md.
+# Traces from `edgecache-sim record`. Their sources are listed in docs/simulator.md.
 _STILL, _MOVING = ("bottles", "road"), ("hands", "driving")
 
 

@@ -1,4 +1,4 @@
-"""The help lists every workload parameter, and contributing/simulator.md the names that scenarios accept."""
+"""The help lists every workload parameter, and docs/simulator.md the names that scenarios accept."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from edgecache.simulations.machines.devices import DEVICES, MEASUREMENTS, MODELS
 from edgecache.simulations.machines.links import LINKS
 from edgecache.simulations.workloads.catalog import WORKLOADS
 
-TEXT = (Path(__file__).parents[3] / "contributing" / "simulator.md").read_text()
+TEXT = (Path(__file__).parents[3] / "docs" / "simulator.md").read_text()
 
 
 @pytest.mark.parametrize("name", WORKLOADS)

@@ -57,7 +57,7 @@ def test_seed_determines_the_run():
 
 @pytest.mark.parametrize("limit", Limit)
 def test_every_excuse_is_a_known_limit(limit):
-    page = (Path(__file__).parents[4] / "contributing" / "known-limits.md").read_text()
+    page = (Path(__file__).parents[4] / "docs" / "known-limits.md").read_text()
     assert limit in " ".join(re.sub(r"\[|\]\([^)]*\)", "", page).lower().split())
 
 
