@@ -72,7 +72,8 @@ def main():
     is_written = has_table and report.is_written(options)
     writer = f"python -m benchmarks.encoders.vit_runtime --preset {options.preset}"
     cpu_tables.publish(writer, options.preset, figures, PACKAGES, is_written=is_written)
-    cpu_tables.publish(f"{writer} # kernels", options.preset, fallbacks, (), is_written=is_written)
+    has_kernel_table = options.preset == "dinov2-small"
+    cpu_tables.publish(f"{writer} # kernels", options.preset, fallbacks, (), is_written=is_written and has_kernel_table)
 
 
 if __name__ == "__main__":
