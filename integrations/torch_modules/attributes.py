@@ -111,6 +111,8 @@ class _SavedWrappers:
 
     def __reduce__(self) -> tuple[Any, ...]:
         module = next(iter(self._wrappers.values())).module
+        if (type(module).__reduce__, type(module).__reduce_ex__) != (object.__reduce__, object.__reduce_ex__):
+            return type(None), ()  # Such a class may pass its dictionary as an argument, which must not refer to it.
         return _restore_wrappers, (module, self._wrappers)
 
 

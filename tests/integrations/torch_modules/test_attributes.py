@@ -133,6 +133,13 @@ def test_shallow_copy_of_a_class_that_copies_itself_runs_its_own_layers(cls, pre
     assert torch.equal(model(PIXELS), features)
 
 
+@pytest.mark.parametrize("duplicate", [copy.deepcopy, reload])
+def test_class_that_reduces_itself_can_be_copied_and_saved(duplicate):
+    traced = torch.fx.symbolic_trace(nn.Sequential(nn.Conv2d(3, 4, 1), nn.ReLU())).eval()
+    model = edgecache.cached(traced, client=FakeClient())
+    assert torch.equal(duplicate(model)(PIXELS), model(PIXELS))
+
+
 def test_deep_copy_of_a_model_that_was_parametrized_later_can_be_cached_again():
     model = edgecache.cached(nn.Conv2d(3, 4, 7), client=FakeClient())
     twin = copy.deepcopy(parametrize.register_parametrization(model, "bias", nn.Tanh()))
