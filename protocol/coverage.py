@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Collection, Iterable
 
 LIBRARY_NOTICE = (
-    "the feature library's entries are not searched unless a device holds them; "
-    "to search all, index their files with edgecache put --label"
+    "the feature library's entries are not searched, "
+    "except those that a device has fetched or indexed with edgecache put --label"
 )
 _NAMES_SHOWN_MAX = 5
 
@@ -36,8 +36,8 @@ def describe_gaps(
     if other_weights:
         gaps.append(
             f"some labeled images are indexed only under {other_weights} (index them with: "
-            f"edgecache put --label --encoder {shlex.quote(encoder)} FOLDER; if you no longer need that version, "
-            f"delete it with: edgecache clear --encoder {shlex.quote(other_weights)})"
+            f"edgecache put --label --prune --encoder {shlex.quote(encoder)} FOLDER, "
+            "or delete that version once no device needs it)"
         )
     return f"the results may be incomplete: {'; '.join(gaps)}" if gaps else ""
 

@@ -102,16 +102,21 @@ class ClusterSimilarity:
                 ranking.incomplete.add(node)
 
         ends_at, round_s = now() + 2 * wait_s, wait_s
+        own_labels: list[ImageLabel] | None = None
         while True:
             await asyncio.gather(*(query_node(node, round_s) for node in ranking.unfinished))
             digests, labels_s = ranking.select_unchecked(), LABEL_WAIT_SHARE * round_s
-            ranking.add_labels(await self._labels.get_many(digests, payload.key.encoder, scope, labels_s))
+            if own_labels is None:
+                digests.append(payload.key.digest)
+            labels = await self._labels.get_many(digests, payload.key.encoder, scope, labels_s)
+            own_labels = labels.pop(payload.key.digest, own_labels) or []
+            ranking.add_labels(labels)
             round_s = (ends_at - now()) / 2
             if round_s <= ROUND_WAIT_SHARE_MIN * wait_s or not ranking.deepen():
                 break
         result = ranking.to_result(len(unanswered.union(members)), len(nodes) - len(ranking.incomplete), where)
         opening = [self._reachability.name if node == me else peers.name(node) for node in ranking.select_opening()]
-        return replace(result, opening=opening)
+        return replace(result, opening=opening, own_labels=own_labels)
 
     async def search_locally(
         self,
@@ -131,13 +136,6 @@ class ClusterSimilarity:
         except TimeoutError:
             return replace(result, unread=max(1, result.unread))
         return result if other is None else replace(result, other_weights=other.digest)
-
-    async def read_own_labels(self, payload: Payload, scope: LookupScope, wait_s: float) -> list[ImageLabel]:
-        """Return the labels of the query image, which `search` never returns."""
-        digest = payload.key.digest
-        scope = LookupScope.LOCAL if scope is LookupScope.LOCAL else LookupScope.CLUSTER
-        found = await self._labels.get_many([digest], payload.key.encoder, scope, LABEL_WAIT_SHARE * wait_s)
-        return found.get(digest) or []
 
     async def close(self) -> None:
         await self.index.close()

@@ -89,6 +89,8 @@ class SimilarityResult:
     """For one node's result, whether its disk is still opening."""
     opening: list[str] = field(default_factory=list)
     """For the cluster's result, the names of those nodes."""
+    own_labels: list[ImageLabel] = field(default_factory=list)
+    """The labels of the query image, which is never among those found."""
     other_weights: bytes = b""
     """The digest of an encoder of the same name that has labeled images which the searched one lacks."""
 
