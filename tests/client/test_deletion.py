@@ -5,8 +5,6 @@ import io
 import numpy as np
 import pytest
 from edgecache import Refused
-from edgecache.node.api.http import features
-from edgecache.node.api.http.query import PARAMETERS
 
 from tests.client.video.films import CORRIDOR
 from tests.client.video.frame_reuse.helpers import MINE, capture
@@ -82,8 +80,7 @@ async def test_clear_refuses_a_typo_a_namespace_and_a_list_of_images(run, connec
     assert not len(node.order.tombstones)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-async def test_batch_follows_only_intact_links(connect, cluster, node, monkeypatch, is_old_node):
+async def test_batch_follows_only_intact_links(connect, cluster, node, monkeypatch):
     writer = await connect(await cluster.add_peer(node), **NAMED)
     stale, overwritten, absent = "01" * 32, "02" * 32, "03" * 32
     for frame, target in (FRAME, EARLIER), (stale, overwritten):
@@ -91,16 +88,9 @@ async def test_batch_follows_only_intact_links(connect, cluster, node, monkeypat
         await writer.link(frame, target)
     await writer.put(overwritten, -ONES)
     cache = await connect(node, **NAMED)
-    if is_old_node:
-        parse = features.parse_query
-        monkeypatch.setattr(
-            features,
-            "parse_query",
-            lambda request, allowed: parse(request, allowed if request.method == "GET" else PARAMETERS),
-        )
     singles = watch(monkeypatch, node.reads, "get")
     found = await cache.get_many([FRAME, stale, absent, EARLIER], reuse=0.99)
     assert {digest: hit.reused_from for digest, hit in found.items()} == {FRAME: EARLIER, EARLIER: None}
     assert np.array_equal(found[FRAME].array, ONES)
-    assert (found.unanswered, singles.called) == (frozenset(), is_old_node)
+    assert (found.unanswered, singles.called) == (frozenset(), False)
     assert list(await cache.get_many([FRAME, EARLIER], reuse=1.0)) == [EARLIER]

@@ -28,7 +28,7 @@ from edgecache.encoder.workbench.distill import (
 from edgecache.protocol.errors import InvalidValue
 from PIL import Image
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.soak, pytest.mark.usefixtures("one_thread")]
 
 TEACHER = VitShape(stem=(), patch_side=8, dim=24, depth=4, heads=3, classes=5, class_tokens=1)
 

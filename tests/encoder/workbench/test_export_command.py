@@ -12,6 +12,8 @@ from edgecache.encoder.workbench import cli, export_command
 
 from tests.encoder.small_vit import save_small_vit
 
+pytestmark = pytest.mark.soak
+
 PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 
 

@@ -14,6 +14,8 @@ from edgecache.protocol.errors import ImageError, InvalidValue, UndecodableImage
 from edgecache.protocol.keys import EncoderIdentity
 from numpy.typing import NDArray
 
+pytestmark = pytest.mark.soak
+
 PHOTOS = Path(__file__).parents[3] / "docs" / "photos"
 IMAGES = [b"image %d" % number for number in range(60)]
 ROTATION = np.linalg.qr(np.random.default_rng(1).normal(size=(8, 8)))[0]

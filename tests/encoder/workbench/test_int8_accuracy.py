@@ -15,6 +15,8 @@ from tests.encoder.native.models import save_with_processor
 from tests.small_vlm import draw_png, save_vlm
 from tests.system.nodes import photo
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.mark.parametrize(("output", "tokens"), [("", None), ("?output=pooled", 1)])
 def test_bench_reports_the_cosines_that_torch_would(output, tokens, tmp_path, monkeypatch, capsys):

@@ -13,6 +13,8 @@ from edgecache.encoder.runtimes import Array
 from edgecache.encoder.workbench import candidates, measure, plot
 from edgecache.encoder.workbench.measure import Measurement
 
+pytestmark = pytest.mark.soak
+
 
 class FakeClock:
     """Advances only while a tower runs."""

@@ -9,6 +9,8 @@ import torch
 from edgecache.encoder.workbench.probe import evaluate_knn, evaluate_linear_probe
 from torch import Tensor
 
+pytestmark = pytest.mark.soak
+
 Probe = Callable[[Tensor, Tensor, Tensor, Tensor], float]
 
 

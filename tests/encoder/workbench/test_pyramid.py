@@ -16,6 +16,8 @@ from edgecache.protocol.errors import InvalidValue
 
 from tests.encoder.small_vit import DIM, save_small_vit
 
+pytestmark = pytest.mark.soak
+
 SHAPE = VitShape(stem=(), dim=24, depth=4, heads=3, class_tokens=1, registers=2, classes=0)
 
 

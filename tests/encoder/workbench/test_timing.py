@@ -10,6 +10,8 @@ from edgecache.simulations.fleet_flags import load_fleet
 from edgecache.simulations.parser import build_parser
 from edgecache.simulations.scenario import Scenario
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.mark.parametrize(
     ("spec", "shape", "size_bytes"),

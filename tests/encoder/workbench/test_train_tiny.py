@@ -17,6 +17,8 @@ from edgecache.encoder.workbench import train_tiny
 from edgecache.encoder.workbench.train_tiny import LabeledImages, Trainer
 from PIL import Image
 
+pytestmark = pytest.mark.soak
+
 SMALL = VitShape(stem=(4, 6, 8), dim=24, depth=1)
 
 

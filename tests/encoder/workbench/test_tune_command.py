@@ -25,6 +25,8 @@ from ... import forks
 from ..conftest import PHOTOS
 from ..small_vit import DIM, save_small_vit
 
+pytestmark = pytest.mark.soak
+
 
 @pytest.fixture(autouse=True)
 def _few_candidates(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,8 @@ from edgecache.encoder.workbench.cli import main
 
 from tests import forks
 
+pytestmark = pytest.mark.soak
+
 ENCODER = """
 import os, time, numpy
 from edgecache import EncoderIdentity, UnsupportedImage

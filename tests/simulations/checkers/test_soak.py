@@ -68,6 +68,7 @@ def test_wrong_features_are_reported_with_seed(
     assert "(seed 11)" in output
 
 
+@pytest.mark.soak
 def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(soak, "DEADLINE_S", 0.02)  # less than an encode takes
     with pytest.raises(InvariantViolation, match=r"did not finish \w+ within 0\.02 s"):
@@ -115,6 +116,7 @@ def test_replicas_are_checked_after_the_repair_that_a_reopened_disk_requests(mon
     assert soak.soak(63, 0.1)["replica check"] > 0
 
 
+@pytest.mark.soak
 def test_repair_that_never_ends_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Rebalancer, "is_done", False)
     with pytest.raises(InvariantViolation, match="n0 is still rebalancing"):
@@ -152,6 +154,7 @@ def test_leases_are_checked_after_the_trials_of_circuit_breakers():
     assert soak.soak(819057023)["concurrently requested image"] == soak.LEASED_IMAGES
 
 
+@pytest.mark.soak
 def test_second_lease_is_detected(monkeypatch):
     monkeypatch.setattr(PeerSelector, "owner", lambda self, key: self.me)
     with pytest.raises(InvariantViolation, match="leases to encode one image"):

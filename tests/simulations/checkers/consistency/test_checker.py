@@ -113,6 +113,7 @@ WRONG_VALUE = "divergence|stale read"
         (Lineage, "concerns", lambda *_, **__: True, "move", 38, "lost write"),
     ],
 )
+@pytest.mark.soak
 def test_checker_notices_a_broken_mechanism(monkeypatch, owner, name, sabotage, fault, first_seed, violation):
     """`first_seed` finds the fault today. The later seeds keep the test valid when a change alters the histories.
 
@@ -165,6 +166,7 @@ def repeat_each_clear(self, cloud, store, validity, *arguments, init=CloudRepair
         (WriteOrder, "finished_clear", lambda *_: 0, "hidden upload"),
     ],
 )
+@pytest.mark.soak
 def test_checker_notices_harm_to_another_site(monkeypatch, owner, name, sabotage, violation):
     monkeypatch.setattr(owner, name, sabotage)
     with pytest.raises(InvariantViolation, match=violation):

@@ -30,6 +30,7 @@ def test_requests_get_the_weights_of_their_device():
         (WeightHistory, "find_last_load", "although its weights are known"),
     ],
 )
+@pytest.mark.soak
 def test_broken_rule_is_reported(monkeypatch, owner, method, problem):
     monkeypatch.setattr(owner, method, lambda *arguments: None)
     with pytest.raises(InvariantViolation, match=problem):

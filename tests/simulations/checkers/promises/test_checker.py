@@ -67,32 +67,38 @@ def assert_caught(problem, faults, seed):
         [check_promises(each, 1, faults) for each in range(seed, seed + 20)]
 
 
+@pytest.mark.soak
 def test_copies_that_displace_replicas_break_retention(monkeypatch):
     monkeypatch.setattr(Placement, "role_of", lambda self, key: Role.REPLICA)
     assert_caught("retention: ", [], seed=0)
 
 
+@pytest.mark.soak
 def test_unrepaired_disk_breaks_retention(monkeypatch):
     monkeypatch.setattr(RepairRequester, "poll", lambda self: False)
     assert_caught("retention: .* is on 1 of 2 disks", ["failing disk"], seed=0)
 
 
+@pytest.mark.soak
 def test_dropped_uploads_break_delivery(monkeypatch):
     monkeypatch.setattr(CloudAccess, "add_fill", lambda *arguments, **options: None)
     assert_caught("delivery: .* is not in the bucket", [], seed=3)
 
 
+@pytest.mark.soak
 def test_waiting_for_a_stalled_encoder_breaks_progress(monkeypatch):
     monkeypatch.setattr(worker_choice, "late_at", lambda *arguments: float("inf"))
     monkeypatch.setattr(EncoderQueue, "stalled_s", 0.0)
     assert_caught("progress: .* took over 30 s", ["stalled encoder"], seed=3)
 
 
+@pytest.mark.soak
 def test_unreported_fault_breaks_honesty(monkeypatch):
     monkeypatch.setattr(DialFailures, "record", lambda *arguments, **options: False)
     assert_caught("honesty: .* does not report the cut pair", ["cut pair"], seed=39)
 
 
+@pytest.mark.soak
 def test_issue_that_outlasts_its_fault_breaks_honesty(monkeypatch):
     def stay_unreachable(self, node, forget=DialFailures.forget):
         unreachable = dict(self.unreachable)
@@ -103,6 +109,7 @@ def test_issue_that_outlasts_its_fault_breaks_honesty(monkeypatch):
     assert_caught("honesty: .* has no fault, but reports", ["cut pair"], seed=3)
 
 
+@pytest.mark.soak
 def test_listing_that_hides_an_absence_breaks_honesty(monkeypatch):
     monkeypatch.setattr(Reachability, "unlistable", lambda self: {})
     monkeypatch.setattr(Reachability, "miss_error", lambda self: None)

@@ -25,12 +25,14 @@ def test_documented_limits_are_excused(seed):
     assert check_full_disks(seed)["check of retention"] > 10
 
 
+@pytest.mark.soak
 def test_frames_that_displace_files_break_retention(monkeypatch):
     monkeypatch.setattr(RetentionRules, "need_of", lambda self, key, is_protected: Need.NONE)
     with pytest.raises(InvariantViolation, match=r"retention: entry .* is lost"):
         check_full_disks(SMALL_SITE, 1, faults=[])
 
 
+@pytest.mark.soak
 def test_unreported_loss_breaks_honesty(monkeypatch):
     async def confirm_nothing(self):
         return True

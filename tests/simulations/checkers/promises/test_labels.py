@@ -17,12 +17,14 @@ def test_record_that_starts_afresh_while_its_predecessor_is_out_of_reach_removes
     assert check_fault("a freeze", seed)["label"]
 
 
+@pytest.mark.soak
 def test_checker_notices_records_that_are_not_merged(monkeypatch):
     monkeypatch.setattr(LabelStore, "needs_merge", lambda *arguments: False)
     with pytest.raises(InvariantViolation, match=r"after a partition, n. (lacks|shows)"):
         check_fault("a partition", 1)
 
 
+@pytest.mark.soak
 def test_checker_notices_first_records_that_are_not_compared(monkeypatch):
     monkeypatch.setattr(LabelComparer, "poll", lambda self: False)
     with pytest.raises(InvariantViolation, match="lacks the label"):

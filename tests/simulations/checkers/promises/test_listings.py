@@ -22,6 +22,7 @@ def test_result_has_every_entry_or_is_partial(condition, seed):
     assert bool(events["write"]) == condition.startswith("overwrites")
 
 
+@pytest.mark.soak
 def test_listing_that_heeds_later_writes_is_caught(monkeypatch):
     snapshot = cluster_lister.Snapshot
     monkeypatch.setattr(cluster_lister, "Snapshot", lambda order, is_wanted: snapshot(order, lambda key: False))
@@ -31,6 +32,7 @@ def test_listing_that_heeds_later_writes_is_caught(monkeypatch):
 
 
 @pytest.mark.parametrize("condition", ["a stop and a wiped disk", "a stop and a retirement"])
+@pytest.mark.soak
 def test_verdict_that_outlasts_a_loss_is_caught(condition, monkeypatch):
     monkeypatch.setattr(KnownMembers, "record_loss", lambda self: None)
     with pytest.raises(InvariantViolation, match="claims to be complete"):

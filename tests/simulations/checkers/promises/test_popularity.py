@@ -12,6 +12,7 @@ def test_replicas_keep_the_entries_that_another_device_reads(seed):
     assert check_popularity(seed)["check of popularity"] >= POPULAR_ENTRIES
 
 
+@pytest.mark.soak
 def test_unreported_hits_break_retention(monkeypatch):
     monkeypatch.setattr(HitLog, "take_served", lambda self: [])
     with pytest.raises(InvariantViolation, match="has evicted the popular entry"):

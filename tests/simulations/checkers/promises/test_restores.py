@@ -14,6 +14,7 @@ def test_encode_that_overlaps_an_import_does_not_replace_the_put(seed):
     ("owner", "method", "seed", "problem"),
     [(FillGate, "may_be_put", 2, "an upload got"), (LocalWriter, "drop_fills", 1, "a get on")],
 )
+@pytest.mark.soak
 def test_checker_notices_a_model_that_overrules_a_put(monkeypatch, owner, method, seed, problem):
     monkeypatch.setattr(owner, method, lambda *arguments: 0)
     with pytest.raises(InvariantViolation, match=problem):
