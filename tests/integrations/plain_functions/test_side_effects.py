@@ -1,10 +1,6 @@
 """A procedure, or a bound method that keeps arrays in its instance, always runs."""
 
 import asyncio
-import logging
-import threading
-from collections import deque
-from types import SimpleNamespace
 
 import edgecache
 import numpy as np
@@ -18,6 +14,7 @@ from .helpers import bypasses
 from .helpers import cache as cache
 from .helpers import environment as environment
 from .helpers import url as url
+from .predictor import create_predictor
 
 CHANGES = [
     "self.added = np.full(2, n)",
@@ -40,31 +37,6 @@ CHANGES = [
 @pytest.fixture(autouse=True)
 def _forget_histories():
     side_effects.get_history.cache_clear()
-
-
-def create_predictor(statement, result=None):
-    class Predictor:
-        shared = []  # noqa: RUF012
-
-        def __init__(self):
-            self.calls, self.total, self.myself = 0, np.float32(0), self
-            self.array, self.tensor, self.strided = np.zeros(100_000), torch.zeros(2), np.zeros((6, 6)).T[::2]
-            self.nested = SimpleNamespace(a=[{"b": ([[]],)}], states=[{"features": np.ones(1)} for _ in range(3)])
-            self.files, self.arrays = [(str(n), n) for n in range(1000)], list(np.zeros((1000, 1)))
-            self.recent, self.selected = deque(maxlen=1), self.nested.states[0]
-            self.objects = np.array([np.zeros(1), None], object)
-            self.odd = [np.zeros(0), np.array(1), np.zeros(1, "M8[s]"), np.ma.zeros(2), torch.eye(2).to_sparse()]
-            self.log, self.lock = logging.getLogger(), threading.Lock()
-
-        def __call__(self, n):
-            self.calls += 1
-            exec(statement)  # noqa: S102
-            return result
-
-        async def set_image(self, n):
-            self(n)
-
-    return Predictor()
 
 
 def wrap(function, client, **options):
