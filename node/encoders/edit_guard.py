@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class EditGuard:
-    """Applies the rule in `validity/versions/edited_functions.py` to programs' reports and to their reads."""
+    """Refuses reads of a cached function's results after it has been edited (`edited_functions.py`)."""
 
     def __init__(self, edits: EditedFunctions, order: WriteOrder) -> None:
         self._edits = edits

@@ -31,7 +31,7 @@ ASK_TIMEOUT_S = 0.5
 
 
 class _Pair:
-    """What is known about the images that have labels under `other`, but no record under `searched`."""
+    """Remembers between searches which images are labeled under `other` weights but not under the `searched` ones."""
 
     def __init__(self, searched: EncoderIdentity, other: EncoderIdentity) -> None:
         self.other = other
@@ -134,7 +134,10 @@ class OtherWeights:
     async def _find_example(
         self, pair: _Pair, keys: Iterable[bytes], where: LabelQuery | None, latest: dict[str, float]
     ) -> bytes | None:
-        """Return one of the records `keys` that the search misses, and raise `latest` to the times of all such."""
+        """Return one of `keys` whose image the searched weights have not indexed, or None.
+
+        The label times of all such images are added to `latest`.
+        """
         unlisted = {}
         for key in keys:
             wanted = key[:DIGEST_BYTES] + pair.searched_labels

@@ -42,8 +42,8 @@ class WriteAttempts:
     ) -> None:
         """Prepare a put, or a delete if `deleted_by` is set.
 
-        A write that `is_conditional` gets no second try after it has lost. Neither does one that is backdated to a
-        given `stamp`.
+        A write that loses to a newer one is normally retried with a higher stamp. It is not retried if
+        `is_conditional` is true, or if the caller has fixed its `stamp`.
         """
         self._stamp = stamp
         self._attempts_max = 1 if is_conditional else ATTEMPTS

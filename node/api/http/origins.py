@@ -28,7 +28,10 @@ class OriginsApi:
         return [web.post("/v1/origins", self.report, expect_handler=defer_continue)]
 
     async def report(self, request: web.Request) -> web.StreamResponse:
-        """Note which program has run a cached function, which decides whether this node serves its results."""
+        """Record whether a cached function has been edited since it stored its results.
+
+        After an edit, reads by image are refused, because they would return the old code's results.
+        """
         async with deadline(parse_query(request)):
             report = await self._bodies.read_json(request, api.OriginReport)
         encoder = EncoderIdentity.declared(report.encoder, report.version)

@@ -70,6 +70,18 @@ async def test_images_that_old_weights_index_later_are_noticed(count, monkeypatc
 
 
 @in_virtual_time
+async def test_more_versions_than_are_remembered_are_all_checked(monkeypatch):
+    monkeypatch.setattr(other_weights, "PAIRS_MAX", 1)
+    async with LocalCluster() as cluster:
+        node = await cluster.start(encoder=None)
+        for encoder in EncoderIdentity.declared("shelf", "0"), OLD, NEW:
+            await index(node, encoder, [0])
+        assert not await is_incomplete(node)
+        await index(node, OLD, [1])
+        assert await is_incomplete(node)
+
+
+@in_virtual_time
 async def test_withdrawn_images_are_not_missing():
     async with LocalCluster() as cluster:
         node = await cluster.start(encoder=None)
