@@ -128,6 +128,7 @@ def fill_memo():
 
 def main():
     from benchmarks.compare import releases
+    from benchmarks.compare.accepted import RELEASE
     from benchmarks.support import report, servers
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -154,10 +155,10 @@ def main():
             if times["checksum_s"]:
                 notes.append(f"A hit on MiniLM takes {times['hit_s'] / times['checksum_s']:.2f} checksums.")
         if "memo" in names:
-            earlier = releases.install(releases.find_commit("0.11.0"))
+            earlier = releases.install(releases.find_commit(RELEASE))
             pairs = [(run("fill_memo()"), run("fill_memo()", earlier, [])) for _ in range(3)]
             ours_s, earlier_s = map(median, zip(*pairs, strict=True))
-            notes.append(f"{MEMO_CALLS} calls fill a memo in {ours_s:.2f} s, and in {earlier_s:.2f} s with 0.11.0.")
+            notes.append(f"{MEMO_CALLS} calls fill a memo in {ours_s:.2f} s, and in {earlier_s:.2f} s with {RELEASE}.")
     print(report.provenance("python -m benchmarks.cached.libraries", time.strftime("%Y-%m-%d"), {}))
     headings = "The function reads", "Call", "Hits", "Hit", "Miss", "joblib's hit", "joblib's miss"
     print(report.Table("CPU time as a multiple of the call's", headings, rows).markdown(), *notes, sep="\n")

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 # holder delays the others.
 RENEWAL_S = 2.0
 CLAIM_TIMEOUT_S = 2.0
-# A waiter polls, because `Await` makes the owner watch the holder, and 0.11.0 then revokes its lease after any stall.
+# A waiter polls, because `Await` makes the owner watch the holder, and revoke its encode leases after any stall.
 POLL_INTERVAL_INITIAL_S = 0.005
 POLL_INTERVAL_MAX_S = 0.1
 WAIT_S_MAX = 30.0
-DELAY_S = 1.0  # An update takes milliseconds, and 0.11.0 revokes a hung member's leases after about 1.5 s.
+DELAY_S = 1.0  # An update takes milliseconds, whereas giving up on a hung owner or holder takes seconds.
 
 
 @dataclass(slots=True)
