@@ -17,7 +17,7 @@ from llama_cpp.llama_grammar import JSON_GBNF
 from ...protocol.errors import InvalidValue
 
 SCHEMA_CHARS_MAX: Final = 32_768
-REPETITIONS_MAX: Final = 250  # Each optional repetition takes one of the 256 levels that llama.cpp parses.
+REPETITIONS_MAX: Final = 256  # Each optional repetition takes one of the 256 levels that llama.cpp parses.
 
 _ROOT: Final = "edgecache-root"
 _ANY_VALUE: Final = {"type": ["string", "number", "boolean", "null", "array", "object"]}

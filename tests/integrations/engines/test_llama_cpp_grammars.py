@@ -53,6 +53,7 @@ REFUSED = {
     "unanchored pattern": (as_format(year(pattern="[0-9]")), "must start with"),
     "quotation mark": (as_format({"enum": ['12" vase']}), "quotation mark"),
     "huge length": (as_format(year(minLength=10**12)), "minLength of"),
+    "length above the limit": (as_format(year(maxLength=257)), "maxLength of 257"),
     "negative length": (as_format(year(minLength=-(10**9), maxLength=1)), "minLength of"),
     "huge length of a tool": (as_tool(year(minLength=10**12)), "minLength of"),
     "huge repetition": (as_format(year(pattern="^a{1000000000}$")), "repetition of"),
@@ -106,7 +107,13 @@ def test_json_schema_is_honored(llama):
 
 
 def test_schema_may_have_the_length_that_the_refusal_recommends(llama):
-    assert answer(llama, **as_format({"type": "string", "maxLength": 250}))["content"].startswith('"')
+    assert answer(llama, **as_format({"type": "string", "maxLength": 256}))["content"].startswith('"')
+
+
+@pytest.mark.parametrize("field", [{"type": "string", "maxLength": 255}, {"type": "array", "maxItems": 256}])
+def test_optional_field_may_have_the_length_of_a_database_column(llama, field):
+    schema = {"type": "object", "properties": {"title": {"anyOf": [field, {"type": "null"}]}}}
+    assert answer(llama, **as_format(schema))["content"].startswith("{")
 
 
 @pytest.mark.parametrize("pattern", [r"^\d{4}$", r"^[a-z]{2}\.jpg$", r"^\[[\w\-]]$", r"^\{(?:a|b)}\s$"])
