@@ -159,7 +159,7 @@ def test_unknown_digest_is_refused(site, model, digest, remedy):
 def test_mistyped_encoder_is_not_mistaken_for_a_missing_photograph(site, model):
     with pytest.raises(Refused, match="knows no encoder hf:vml"):
         prepare(site, model, DIGEST, encoder="hf:vml")
-    with pytest.raises(Refused, match="edgecache put"):
+    with pytest.raises(Refused, match="`edgecache put --encoder hf:vlm`"):  # It may not be the node's default.
         prepare(site, model, "ab" * 32, encoder="hf:vlm")
 
 
