@@ -74,3 +74,24 @@ async def test_first_label_of_an_image_that_another_device_has_deleted_is_erased
         await asyncio.sleep(60)
         assert not [name for name, content in fleet.files() if b"private name" in content]
         assert await list_names(cluster.nodes[0], images) == {(), ("kept",)}
+
+
+@in_virtual_time
+async def test_frames_labeled_while_a_member_is_away_get_no_tombstones_at_a_restart():
+    fleet = Fleet(2, remembers_peers=True)
+    async with fleet.cluster as cluster:
+        node = cluster.nodes[0]
+        frames = await store_images(node, 100)
+        fleet.partition(0)
+        await asyncio.sleep(30)
+        await node.labels.add_many([(frame, ImageLabel("door", "door", 5.0, 5.0)) for frame in frames])
+        await cluster.nodes[1].labels.add_many([(frames[0], ImageLabel("gate", "gate", 5.0, 5.0))])
+        await fleet.shut_down(0)
+        node = await cluster.restart(0)
+        await asyncio.sleep(30)
+        assert len(node.order.tombstones) == 0
+        cluster.network.heal()
+        await asyncio.sleep(90)
+        for node in cluster.nodes:
+            assert await list_names(node, frames[:1]) == {("door", "gate")}
+            assert await list_names(node, frames[1:]) == {("door",)}
