@@ -188,7 +188,7 @@ class Labeler:
             await self._retry.run(lambda: get_core(self._cache).send_label(key, label))
         except (InvalidValue, Refused) as error:
             if not isinstance(error, Refused) or error.code is not ProblemCode.TOO_MANY_LABELS:
-                raise Unreadable(path, f"cached, but not labeled: {error}") from None
+                raise Unreadable(path, f"not labeled: {error}") from None
             if is_last_try:
                 warn(f"{path}: cached, but not labeled, because the same image already has {LABELS_MAX} labels")
             return False
