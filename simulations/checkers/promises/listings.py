@@ -126,10 +126,11 @@ class _Trial:
             labels = {node: ImageLabel(f"{folder}/{node.name}.jpg") for node in self.nodes}
             await asyncio.gather(*(node.labels.add(entry, label) for node, label in labels.items()))
             names.update(label.name for label in labels.values())
-        for node in self.nodes:
-            found = await node.labels.get_many([entry.key.digest], MODEL, LookupScope.CLUSTER, WATCH_S)
-            if lost := names.difference(label.name for label in found.get(entry.key.digest) or ()):
-                self._problems.append(f"{node.name} lacks the concurrent label {min(lost)}")
+            # Check each round, because the second one merges any first records that differ.
+            for node in self.nodes:
+                found = await node.labels.get_many([entry.key.digest], MODEL, LookupScope.CLUSTER, WATCH_S)
+                if lost := names.difference(label.name for label in found.get(entry.key.digest) or ()):
+                    self._problems.append(f"{node.name} lacks the concurrent label {min(lost)}")
         self._events["concurrent label"] += len(names)
 
     # Operations
