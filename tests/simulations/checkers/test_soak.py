@@ -76,7 +76,9 @@ def test_hung_call_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_command_prints_the_events(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    # promises/test_full_disks.py makes this very call, which takes as long as the three other checks together.
+    # The files in promises/ run these checkers, which take longer than all the others together.
+    for name in "check_listings", "check_labels":
+        monkeypatch.setattr(cli, name, create_autospec(getattr(cli, name), return_value={name: 5}))
     check_full_disks = create_autospec(cli.check_full_disks, return_value={"lost file": 7})
     monkeypatch.setattr(cli, "check_full_disks", check_full_disks)
     assert cli.main(["soak", "--seeds", "1", "--first", "3", "--minutes", "0.2", "--quiet"]) == 0
@@ -84,7 +86,7 @@ def test_the_command_prints_the_events(monkeypatch: pytest.MonkeyPatch, capsys: 
     assert all(f"check of {promise}" in output for promise in ("retention", "progress", "honesty"))
     assert "no wrong value, retention, delivery, progress, honesty" in output
     check_full_disks.assert_called_once_with(3, 1)
-    assert " 7 × lost file" in output
+    assert all(each in output for each in (" 7 × lost file", " 5 × check_listings", " 5 × check_labels"))
     assert cli.main(["soak", "--seeds", "0"]) == 2
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from edgecache import SyncClient
-from edgecache.encoder.load import load
+from edgecache.encoder.load import load, load_reference
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
@@ -65,7 +65,7 @@ def save_wrapped(directory, tensors, prefix, extra_names=()):
 @pytest.mark.parametrize("architecture", CLASSIFIERS)
 def test_logits_match_transformers(architecture, tmp_path):
     expected = save(tmp_path, architecture)
-    tokens = load(f"hf:{tmp_path}").encode_image(IMAGE)
+    tokens = load_reference(f"hf:{tmp_path}", 1).encode_image(IMAGE)  # `load` would first time both runtimes.
     head = Head(tmp_path)
     np.testing.assert_allclose(head.compute_logits(tokens), expected, atol=0.005)
     assert head.classify(tokens) == LABELS[expected.argmax()]
