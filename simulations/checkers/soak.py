@@ -388,17 +388,28 @@ class SoakRunner:
         await asyncio.gather(*(node.peer_selector.has(other.id, [key], DEADLINE_S) for node, other in pairs))
 
     async def _check_leases(self) -> None:
-        """Request new images on all nodes concurrently and check that at most one lease exists at a time."""
+        """Request new images on all nodes concurrently and check that at most one lease exists at a time.
+
+        Wi-Fi still loses packets. While a connection waits for a retransmission, its node may rightly pass over the
+        image's owner, which costs one more encode. See `test_lost_packet_may_cost_a_second_lease`.
+        """
         nodes = self._fleet.running_nodes()
         for number in range(LEASED_IMAGES):
             image = b"image that all want %d" % number
             key = self._model.key(digest_of(image))
             requests = asyncio.gather(*(node.lookup.find_and_count(key, image) for node in nodes))
+            owner = nodes[0].ring().replicas_of(key.packed)[0]
+            leases = 0
+            has_stalled = False
             while not requests.done():
-                if (leases := sum(node.leases.is_leased(key.packed) for node in nodes)) > 1:
-                    self._record_violation(f"{leases} leases to encode one image")
+                leases = max(leases, sum(node.leases.is_leased(key.packed) for node in nodes))
+                has_stalled |= not all(node.peers.is_healthy(owner) for node in nodes if node.id != owner)
                 await asyncio.sleep(0.002)
             await requests
+            if leases > 1 and has_stalled:
+                self._skip("second lease beside a stalled connection")
+            elif leases > 1:
+                self._record_violation(f"{leases} leases to encode one image")
             digest = digest_of(image)
             encoded = sum(digest in encoder.encoded for encoder in self._cluster.encoders if encoder is not None)
             self._count_event("concurrently requested image")

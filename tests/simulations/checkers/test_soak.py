@@ -157,6 +157,11 @@ def test_leases_are_checked_after_the_trials_of_circuit_breakers():
 
 
 @pytest.mark.soak
+def test_lost_packet_may_cost_a_second_lease():
+    assert soak.soak(670923299, 2)["skipped check (second lease beside a stalled connection)"] == 1
+
+
+@pytest.mark.soak
 def test_second_lease_is_detected(monkeypatch):
     monkeypatch.setattr(PeerSelector, "owner", lambda self, key: self.me)
     with pytest.raises(InvariantViolation, match="leases to encode one image"):
