@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import secrets
+import select
 import socket
 import subprocess
 import sys
@@ -217,9 +218,16 @@ def test_body_is_refused_by_its_headers(client):
 def test_requests_in_flight_are_bounded_until_their_callers_leave(client, count, sent):
     hello = json.dumps({"messages": [HELLO], **LETTERS}).encode()
     with ExitStack() as stack:
-        for _ in range(count):
-            stack.enter_context(closing(start_post(client, 32 << 20))).send(bytes(sent))
-        until(lambda: post(client, hello)[0] == 429, "a refusal")
+        waiting = [stack.enter_context(closing(start_post(client, 32 << 20))) for _ in range(count)]
+        for connection in waiting:
+            connection.send(bytes(sent))
+
+        def is_one_refused():
+            """If a chat overtakes the last bytes of a waiting request, that request is the one that does not fit."""
+            answered = [each for each in waiting if select.select([each.sock], [], [], 0)[0]]
+            return (answered[0].getresponse().status if answered else post(client, hello)[0]) == 429
+
+        until(is_one_refused, "a refusal")
     until(lambda: post(client, hello)[0] == 200, "an answer")
 
 
