@@ -67,6 +67,8 @@ call("encode_image", body=File(io.BytesIO(image + b"\0")))
 (match,) = call("find_similar", hashlib.sha256(image + b"\0").hexdigest()).similar
 assert (match.digest, match.labels[0].name) == (digest, "photo.jpg")
 call("delete_features", digest, status=204)
+call("put_state", digest, body=File(io.BytesIO(b"encrypted state")), status=204)
+assert call("get_state_piece", digest, start=10, size=5).payload.read() == b"state"
 call("get_model", model)
 call("get_model_head", model)
 for operation in sorted(uncalled):

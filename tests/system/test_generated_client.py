@@ -21,7 +21,7 @@ def test_generated_client_has_every_operation_and_works(nodes, tmp_path, monkeyp
     tools.run("pip", "install", "--no-compile", "openapi-python-client", "langchain-openai", "numpy", "safetensors")
     monkeypatch.setenv("PATH", str(tools.commands), prepend=os.pathsep)  # The generator runs its own ruff.
     create_key_file(key := tmp_path / "key")
-    node = nodes.start(*LOOPBACK, *MODELLED, f"--cluster-key={key}")
+    node = nodes.start(*LOOPBACK, *MODELLED, "--disk", "64MiB", f"--cluster-key={key}")
 
     options = "--meta=none", "--output-path=generated", "--fail-on-warning"
     document = node.get("/openapi.json").body  # The generator cannot send a token.
