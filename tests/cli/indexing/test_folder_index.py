@@ -295,6 +295,19 @@ async def test_put_names_the_copy_that_it_could_not_label_and_succeeds(run, name
     assert f"{missing}: cached, but not labeled" in errors
 
 
+async def test_refused_label_fails_without_calling_its_image_cached(run, names, monkeypatch):
+    async def refuse(*arguments):
+        raise Refused(400, "no such entry")
+
+    write("new.jpg")
+    monkeypatch.setattr(ClientCore, "send_label", refuse)
+    monkeypatch.setattr(ClientCore, "send_labels", refuse)
+    status, _, errors = await run("put", "--label", "new.jpg")
+    assert (status, await names()) == (1, FILES)
+    assert "new.jpg: not labeled: " in errors
+    assert "no such entry" in errors
+
+
 @pytest.mark.parametrize("refusal", [None, Refused(413, "")])
 async def test_folder_sends_its_labels_in_batches_unless_the_node_refuses_those(refusal, run, names, monkeypatch):
     added = [f"more/{number}.jpg" for number in range(20)]
