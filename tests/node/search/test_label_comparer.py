@@ -2,6 +2,11 @@
 
 import asyncio
 
+import numpy as np
+import pytest
+from edgecache.protocol import payload as payloads
+from edgecache.protocol.keys import EncoderIdentity, FeatureKey, digest_of
+from edgecache.protocol.label_records import record_key
 from edgecache.protocol.labels import ImageLabel
 from edgecache.simulations.checkers.consistency.fleet import Fleet
 from edgecache.simulations.machines.virtual_time import in_virtual_time
@@ -76,8 +81,9 @@ async def test_first_label_of_an_image_that_another_device_has_deleted_is_erased
         assert await list_names(cluster.nodes[0], images) == {(), ("kept",)}
 
 
+@pytest.mark.parametrize("has_log", [True, False])
 @in_virtual_time
-async def test_frames_labeled_while_a_member_is_away_get_no_tombstones_at_a_restart():
+async def test_frames_labeled_while_a_member_is_away_get_no_tombstones_at_a_restart(has_log):
     fleet = Fleet(2, remembers_peers=True)
     async with fleet.cluster as cluster:
         node = cluster.nodes[0]
@@ -87,6 +93,8 @@ async def test_frames_labeled_while_a_member_is_away_get_no_tombstones_at_a_rest
         await node.labels.add_many([(frame, ImageLabel("door", "door", 5.0, 5.0)) for frame in frames])
         await cluster.nodes[1].labels.add_many([(frames[0], ImageLabel("gate", "gate", 5.0, 5.0))])
         await fleet.shut_down(0)
+        if not has_log:
+            del fleet.directories[0, "writes"]
         node = await cluster.restart(0)
         await asyncio.sleep(30)
         assert len(node.order.tombstones) == 0
@@ -95,3 +103,37 @@ async def test_frames_labeled_while_a_member_is_away_get_no_tombstones_at_a_rest
         for node in cluster.nodes:
             assert await list_names(node, frames[:1]) == {("door", "gate")}
             assert await list_names(node, frames[1:]) == {("door",)}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("has_log", [True, False])
+@in_virtual_time
+async def test_first_labels_outlast_an_overflow_during_a_restart_unless_it_hid_a_delete(has_log, is_deleted):
+    unrelated = EncoderIdentity.declared("unrelated", "1")
+    fleet = Fleet(2, remembers_peers=True, remembers_versions=True, tombstones_max=64)
+    async with fleet.cluster as cluster:
+        node, other = cluster.nodes
+        await node.encoders.announce(unrelated)
+        await asyncio.sleep(5)
+        fleet.partition(0)
+        await asyncio.sleep(30)
+        frames = await store_images(node, 20)
+        await label(node, frames, "door")
+        await fleet.shut_down(0)
+        if not has_log:
+            del fleet.directories[0, "writes"]
+        await asyncio.sleep(600)
+        if is_deleted:
+            await other.writes.delete([frames[0].key.digest])
+        for number in range(100):
+            key = FeatureKey(digest_of(b"%d" % number), unrelated)
+            await other.writes.put(payloads.encode(np.ones((1, 4), np.float32), key))
+        await asyncio.sleep(10)
+        cluster.network.heal()
+        await cluster.restart(0)
+        await asyncio.sleep(120)
+        for node in cluster.nodes:
+            if is_deleted:
+                assert record_key(frames[0].key).packed not in node.store
+            else:
+                assert await list_names(node, frames) == {("door",)}
