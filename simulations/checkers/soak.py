@@ -27,6 +27,7 @@ import numpy as np
 from ...common.tasks import TaskSet, spawn
 from ...compat import aio
 from ...node.discovery.membership import MemberState
+from ...node.discovery.node_id import NodeId
 from ...node.housekeeper import HOUSEKEEPING_S
 from ...node.lookup.results import FoundFeatures
 from ...node.peers.inconclusive import InconclusiveMiss
@@ -400,16 +401,16 @@ class SoakRunner:
             requests = asyncio.gather(*(node.lookup.find_and_count(key, image) for node in nodes))
             owner = nodes[0].ring().replicas_of(key.packed)[0]
             leases = 0
-            has_stalled = False
+            stalled: set[NodeId] = set()
             while not requests.done():
                 leases = max(leases, sum(node.leases.is_leased(key.packed) for node in nodes))
-                has_stalled |= not all(node.peers.is_healthy(owner) for node in nodes if node.id != owner)
+                stalled.update(node.id for node in nodes if node.id != owner and not node.peers.is_healthy(owner))
                 await asyncio.sleep(0.002)
             await requests
-            if leases > 1 and has_stalled:
-                self._skip("second lease beside a stalled connection")
-            elif leases > 1:
+            if leases > 1 + len(stalled):
                 self._record_violation(f"{leases} leases to encode one image")
+            elif leases > 1:
+                self._skip("second lease beside a stalled connection")
             digest = digest_of(image)
             encoded = sum(digest in encoder.encoded for encoder in self._cluster.encoders if encoder is not None)
             self._count_event("concurrently requested image")
