@@ -32,6 +32,17 @@ def test_consistently_slow_lookups_warn_once(caplog):
     assert "my-model costs this device more than it saves: a lookup takes 2000.00 ms and a call 1000.00 ms" in warning
 
 
+@pytest.mark.parametrize(("variable_s", "is_named"), [(0.1, False), (1.0, True)])
+def test_warning_names_a_variable_only_if_it_slows_the_lookup(caplog, variable_s, is_named):
+    break_even = BreakEven()
+    for _ in range(WINDOW):
+        break_even.record_lookup(1, 2.0)
+        break_even.record_costliest("table", variable_s)
+    break_even.record_compute(1, 1.0)
+    [warning] = caplog.messages
+    assert ("Checking table costs the most" in warning) == is_named
+
+
 def test_simultaneous_lookups_count_as_one():
     break_even = BreakEven()
     break_even.record_compute(1, 1.0)

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from edgecache.integrations import statistics
 from edgecache.integrations.plain_functions import store
 
 from tests.integrations.fake_client import FakeClient
@@ -272,6 +273,7 @@ def test_slow_check_is_reported_once_with_its_variable(caplog, monkeypatch, host
     source = """
         SMALL, LARGE = np.ones(1), np.ones(2_000_000)
         embed = cached(lambda x: float(SMALL[0] + LARGE[x]))"""
+    monkeypatch.setattr(statistics, "NAMED_SHARE_MIN", 0)  # On a busy CPU, a lookup mostly waits for other threads.
     client = FakeClient()
     for is_told in True, host == "same":  # The second run only hits, and another device's time says nothing.
         caplog.clear()
