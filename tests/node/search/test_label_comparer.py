@@ -128,7 +128,11 @@ async def test_first_labels_outlast_an_overflow_during_a_restart_unless_it_hid_a
         for number in range(100):
             key = FeatureKey(digest_of(b"%d" % number), unrelated)
             await other.writes.put(payloads.encode(np.ones((1, 4), np.float32), key))
+            if is_deleted:  # The table discards a delete only to make room for other deletes.
+                await other.writes.delete([key.packed])
         await asyncio.sleep(10)
+        assert other.order.horizon
+        assert not other.order.stamp_of(frames[0].key)
         cluster.network.heal()
         await cluster.restart(0)
         await asyncio.sleep(120)
