@@ -1,6 +1,7 @@
 """Measures the native runtime's forward pass, alternating with the other runtimes on the same pixels.
 
-    OPENBLAS_NUM_THREADS=1 python -m benchmarks.encoders.vit_runtime [--preset NAME] [--quick] [--count N]
+    OPENBLAS_NUM_THREADS=1 python -m benchmarks.encoders.vit_runtime
+        [--preset NAME] [--quick] [--print] [--count N] [--photos DIRECTORY]
 
 Everything runs on one thread and is timed by CPU time. A speedup is the median of the images' ratios.
 With the default images, it updates two published tables. The exported models are kept in the virtual environment.
